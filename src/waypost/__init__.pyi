@@ -19,6 +19,7 @@ from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.routing import Rollout, RolloutState, Split, SplitList
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
     Checked,
@@ -129,6 +130,8 @@ __all__ = [
     "Rejected",
     "RequestOptions",
     "ResolveResult",
+    "Rollout",
+    "RolloutState",
     "Service",
     "ServiceCall",
     "ServiceConsumer",
@@ -139,6 +142,8 @@ __all__ = [
     "Severity",
     "SiteStatus",
     "Source",
+    "Split",
+    "SplitList",
     "Superseded",
     "TimedOut",
     "TooOld",

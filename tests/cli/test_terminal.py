@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterator
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rich.console import Console
 from tests.cli.programs import Stream, World
 from tests.client.scripted import Responder, scripted
 
-from waypost._cli import output
+from waypost._cli import output, top
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import wire
@@ -198,3 +199,22 @@ def test_every_command_shows_what_a_strange_registry_says(
         assert "owned" in output
         assert control_characters(output) == []
         assert "health  passing" not in [line.strip() for line in output.splitlines()]
+
+
+@pytest.mark.parametrize("length", [12, 24, 36])
+def test_instance_ids_do_not_wrap_at_80_columns(
+    monkeypatch: pytest.MonkeyPatch, length: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    instance_id, why = "0123456789ab" * (length // 12), "the check failed " * 8
+
+    def write() -> None:
+        output.print_table(("TIME", "INSTANCE", "REASON"), [("02:50:00", instance_id, why)])
+        audited = f"service=orders id={instance_id}", why, why
+        output.print_table(("DETAILS", "EVENT", "ERROR"), [audited])
+        Console().print(top._table(("TIME", "INSTANCE", "A", "B"), [("0", instance_id, why, why)]))
+
+    text = printed(write)
+
+    assert text.count(instance_id) == 3
+    assert max(map(len, text.splitlines())) <= 80

@@ -61,7 +61,7 @@ async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
             if by not in (None, line["by"]):
                 continue
             if output.is_for_people():
-                who = (line["time"], line["by"], line["address"], line["protocol"])
+                who = (line["time"], line["by"] or "registry", line["address"], line["protocol"])
                 if kind == wire.SIGHTINGS:
                     rows.append((*who, line["what"], "; ".join(line["about"]), str(line["count"])))
                 else:

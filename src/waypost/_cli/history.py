@@ -1,5 +1,7 @@
 """The ``waypost history`` command, and the history lookup for ``waypost resolve --at``."""
 
+from collections.abc import Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -14,12 +16,15 @@ from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     PastChange,
+    PastChanges,
     PastService,
+    PastSplit,
     decode_history,
 )
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.queries import select
+from waypost._protocol.routing import shares_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import NoInstance, UnknownService
 from waypost.model import Query
@@ -31,7 +36,7 @@ HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
 
 
-@click.command(short_help="Show recent instance changes and their causes.")
+@click.command(short_help="Show recent changes and their causes.")
 @click.argument("name", default="")
 @click.option("--id", "only_id", default="", help="Only show changes to the instance with this id.")
 @click.option(
@@ -50,17 +55,17 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 async def history(
     registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
 ) -> None:
-    """Show recent changes to the instances of the service NAME, or of all services.
+    """Show recent changes to the instances and the split of the service NAME, or of all services.
 
     Each change is listed with its time, reason and actor, oldest first. The registry retains the
     last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
     """
     limit = limit or (20 if since_ms is None else 1 << 30)
-    changes, before = list[PastChange](), 0
+    changes, before = list[PastChange | PastSplit](), 0
     while len(changes) < limit:
         request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
         page = decode_history(await core_of(registry).inspect(request))
-        changes += page.changes
+        changes += newest_first(page)
         if not page.is_complete:
             warn("The history is incomplete because older changes are no longer retained.")
         if not (before := page.before):
@@ -75,11 +80,23 @@ async def history(
         click.echo("No matching changes were found.")
 
 
-def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str | Text]]":
+def newest_first(page: PastChanges) -> list[PastChange | PastSplit]:
+    """Merge a page's changes to instances and to splits."""
+    return sorted([*page.changes, *page.splits], key=attrgetter("revision"), reverse=True)
+
+
+def rows_of(
+    changes: Sequence[PastChange | PastSplit], *, with_service: bool
+) -> "list[list[str | Text]]":
     """Format changes as table rows. The changes must be in chronological order."""
     rows: list[list[str | Text]] = []
     last: dict[tuple[str, str], InstanceView] = {}
     for change in changes:
+        who = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
+        if isinstance(change, PastSplit):
+            of = change.split.service if with_service else ""
+            rows.append([output.time_text(change.time_ms), of, *_split_cells(change), who])
+            continue
         now = change.instance
         before, last[now.service, now.id] = last.get((now.service, now.id), now), now
         what = output.styled("suspect", "red") if now.suspect else output.status_text(now.health)
@@ -96,10 +113,21 @@ def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str 
             ]
         if not whys and before.health != now.health:
             whys.append(f"was {before.health}")
-        who = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
         of = f"{now.service} {now.id}" if with_service else now.id
         rows.append([output.time_text(change.time_ms), of, what, "; ".join(whys), who])
     return rows
+
+
+def _split_cells(change: PastSplit) -> "tuple[Text, str]":
+    """Return the event and the reason for a change to a split."""
+    split = change.split
+    whys = [shares_text(split.shares) or "removed", change.why]
+    if split.allows_pinning:
+        whys.append("pinning allowed")
+    what = output.styled("split", "blue")
+    if split.rollout is not None:
+        what = output.styled("rollout", "red" if split.rollout.state == "rolled_back" else "blue")
+    return what, "; ".join(filter(None, whys))
 
 
 async def print_service_at(

@@ -36,6 +36,7 @@ COMMANDS: Final = {
     "drain": "waypost._cli.instance_state:drain",
     "undrain": "waypost._cli.instance_state:undrain",
     "override": "waypost._cli.override:override",
+    "split": "waypost._cli.split:split",
     "status": "waypost._cli.services:status",
     "ui": "waypost._cli.ui:ui",
     "allow": "waypost._cli.allow:allow",

@@ -7,6 +7,7 @@ loaded when needed for terminal output.
 import sys
 import time
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -39,10 +40,12 @@ _COLUMNS: Final = (
     "REASON",
 )
 _ALWAYS_SHOWN: Final = 3
-_WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
+WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 """The columns that are never wrapped, because users copy their values into other commands."""
 _FOLDED_CHARS_MIN: Final = 10
 """The minimum width of a wrapped column. Narrower columns are hard to read."""
+_WORD_CHARS_MAX: Final = 48
+"""The length up to which a word is never broken. It fits "id=" and a UUID, but not a long URL."""
 _GAP_CHARS: Final = 3
 _JSON: Final = "waypost.json"
 
@@ -94,12 +97,13 @@ def print_table(
     cells = [
         [Text(visible(cell)) if isinstance(cell, str) else cell for cell in row] for row in rows
     ]
-    if len(headings) > 2 and _width_min(headings, cells) > console.width:
+    widths = _widths(headings, cells, console.width)
+    if widths is None and len(headings) > 2:
         _print_paragraphs(console, headings, cells)
     else:
         table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
-        for heading in headings:
-            table.add_column(heading, no_wrap=heading in _WHOLE, overflow="fold")
+        for heading, width in zip_longest(headings, widths or ()):
+            table.add_column(heading, width=width, no_wrap=heading in WHOLE, overflow="fold")
         for row in cells:
             table.add_row(*row)
         console.print(table)
@@ -107,16 +111,25 @@ def print_table(
         console.print(visible(note), style="dim", markup=False, highlight=False)
 
 
-def _width_min(headings: Sequence[str], rows: "Sequence[Sequence[Text]]") -> int:
-    """Return the minimum terminal width that the table needs."""
-    widths = [len(heading) for heading in headings]
-    for row in rows:
-        widths = [max(width, cell.cell_len) for width, cell in zip(widths, row, strict=True)]
-    least = [
-        width if heading in _WHOLE else min(width, _FOLDED_CHARS_MIN)
-        for heading, width in zip(headings, widths, strict=True)
-    ]
-    return sum(least) + _GAP_CHARS * (len(least) - 1)
+def _widths(
+    headings: Sequence[str], rows: "Sequence[Sequence[Text]]", available: int
+) -> list[int] | None:
+    """Return column widths that break no word, or None if the terminal is too narrow for that."""
+    from rich.cells import cell_len
+
+    wanted, widths = list[int](), list[int]()
+    for place, heading in enumerate(headings):
+        texts = [heading, *(row[place].plain for row in rows)]
+        full = max(map(cell_len, texts))
+        word = max((cell_len(word) for text in texts for word in text.split()), default=0)
+        least = max(_FOLDED_CHARS_MIN, min(word, _WORD_CHARS_MAX))
+        wanted.append(full)
+        widths.append(full if heading in WHOLE else min(full, least))
+    spare = available - sum(widths) - _GAP_CHARS * (len(widths) - 1)
+    for _ in range(spare):
+        if wrapped := [place for place, width in enumerate(widths) if width < wanted[place]]:
+            widths[min(wrapped, key=widths.__getitem__)] += 1
+    return None if spare < 0 else widths
 
 
 def _print_paragraphs(

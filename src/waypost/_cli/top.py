@@ -13,10 +13,10 @@ from rich.text import Text
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.history import HEADINGS, rows_of
+from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import Overview, PastChange, decode_history
+from waypost._protocol.diagnostics import Overview, PastChange, PastSplit, decode_history
 from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -40,7 +40,7 @@ async def top(registry: "waypost.Registry") -> None:
                 async with asyncio.timeout(2):
                     now = await core_of(registry).inspect(Inspect("overview", limit=rows))
                     past = await core_of(registry).inspect(Inspect("history", limit=rows))
-                changes = decode_history(past).changes[:rows]
+                changes = newest_first(decode_history(past))[:rows]
                 screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:
                 screen = styled(f"The registry is not responding. {error}", "bold red")
@@ -48,7 +48,7 @@ async def top(registry: "waypost.Registry") -> None:
             await asyncio.sleep(1)
 
 
-def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
+def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> RenderableType:
     status = now.status
     state = (
         styled(f"Not accepting writes. {status.unready_reason}", "bold white on red")
@@ -100,7 +100,7 @@ def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> RenderableType:
     table = Table(box=None, pad_edge=False)
     for heading in headings:
-        table.add_column(heading, overflow="fold")
+        table.add_column(heading, no_wrap=heading in output.WHOLE, overflow="fold")
     for row in rows:
         table.add_row(*(styled(cell, "") if isinstance(cell, str) else cell for cell in row))
     return Group("", table)

@@ -396,6 +396,9 @@ class BlockingRegistry:
     override = _waits_for(Registry.override)
     remove_override = _waits_for(Registry.remove_override)
     overrides = _waits_for(Registry.overrides)
+    split = _waits_for(Registry.split)
+    remove_split = _waits_for(Registry.remove_split)
+    splits = _waits_for(Registry.splits)
 
     # Discovering services
 

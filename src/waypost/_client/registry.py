@@ -42,14 +42,17 @@ from waypost._protocol.commands import (
     OverrideField,
     Refused,
     SetHealth,
+    SetRouting,
 )
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
+from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
+from waypost._protocol.versions import V3
 from waypost._protocol.wire import ServiceSummary
 from waypost.balance import DEFAULT_POLICY, PolicyName
 from waypost.balance.load_weights import REPORT_S
-from waypost.errors import Unavailable, UnknownInstance, WaypostError
+from waypost.errors import Rejected, Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
     TTL_MS_DEFAULT,
@@ -263,8 +266,8 @@ class Registry:
         else:
             await self._write(Deregister(service, id))
 
-    async def _write(self, command: Deregister | SetHealth | Override) -> None:
-        """Apply a command to an instance that another client registered."""
+    async def _write(self, command: Deregister | SetHealth | Override | SetRouting) -> None:
+        """Apply a command to a service, or to an instance that another client registered."""
         self._requests.check_open()
         written = await self._writes.write(command, self._timeout_s)
         if isinstance(written.outcome, Refused):
@@ -406,6 +409,79 @@ class Registry:
         """
         request = wire.Inspect("overrides", service and validate_service(service))
         return msgspec.json.decode(await self._core.inspect(request), type=OverrideList)
+
+    @on_client_loop
+    async def split(
+        self, service: ServiceName, shares: Mapping[str, float], *, allows_pinning: bool = False
+    ) -> None:
+        """Divide a service's calls between its versions, replacing any earlier split.
+
+        The service does not need to have instances, and the split outlives them.
+
+        Args:
+            service: The service name.
+            shares: The percentage for each version, such as ``{"2.14": 95, "2.15": 5}``. The values
+                must add up to 100. The share of a version without healthy instances goes to the
+                other versions.
+            allows_pinning: Whether the request header ``waypost-version`` may select a version.
+
+        Raises:
+            Invalid: An argument is invalid.
+            Denied: The token may not operate this service.
+            Rejected: A rollout controls the split, or the cluster version is older than 3.
+            Unavailable: The registry did not respond in time.
+        """
+        validate_types(shares=shares, allows_pinning=allows_pinning)
+        rule = validate_rule(RoutingRule(dict(shares), allows_pinning))
+        command = SetRouting(validate_service(service), rule)
+        await self._require_splits()
+        await self._write(command)
+
+    @on_client_loop
+    async def remove_split(self, service: ServiceName) -> None:
+        """Remove a service's split, if it has one.
+
+        Args:
+            service: The service name.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not operate this service.
+            Rejected: A rollout controls the split, or the cluster version is older than 3.
+            Unavailable: The registry did not respond in time.
+        """
+        command = SetRouting(validate_service(service), None)
+        await self._require_splits()
+        await self._write(command)
+
+    @on_client_loop
+    async def splits(self, service: ServiceName = "") -> SplitList:
+        """List the splits, including those of services without instances.
+
+        Args:
+            service: The service name. Defaults to all services that the token may resolve.
+
+        Returns:
+            The splits, sorted by service.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            Rejected: The cluster version is older than 3.
+            Unavailable: The registry did not respond in time.
+        """
+        service = service and validate_service(service)
+        await self._require_splits()
+        request = wire.Inspect("splits", service, min_revision=self._channel.seen)
+        return msgspec.json.decode(await self._core.inspect(request), type=SplitList)
+
+    async def _require_splits(self) -> None:
+        """Raise ``Rejected`` instead of sending a request that an older node cannot decode."""
+        if (await self.status()).cluster_version < V3:
+            raise Rejected(
+                f"Splits need cluster version {V3}. Upgrade all nodes, then run 'waypost cluster "
+                "upgrade'."
+            )
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.

@@ -96,8 +96,8 @@ class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False)
     """Replace a service's routing rule, or remove it if ``rule`` is None.
 
     The command is rejected unless the stored rule has the revision ``cas``. A value of 0 requires
-    that no rule exists, and None disables the check. The command returns 1, or 0 if there was no
-    rule to remove.
+    that no rule exists, and None disables the check. Without ``cas``, the command may not discard
+    an active rollout. The command returns 1, or 0 if there was no rule to remove.
     """
 
     service: ServiceName
@@ -603,7 +603,9 @@ Command = (
 SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3, SetRouting: V3}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
-ClientCommand = Register | Deregister | SetHealth | RegisterChecked | Override | CheckCommand
+ClientCommand = (
+    Register | Deregister | SetHealth | RegisterChecked | Override | SetRouting | CheckCommand
+)
 """The commands that a client may send. All other commands are created by nodes."""
 
 

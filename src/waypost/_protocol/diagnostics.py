@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from waypost._protocol.json_views import InstanceView
+from waypost._protocol.routing import Split
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
@@ -36,6 +37,21 @@ class PastChange(msgspec.Struct, frozen=True):
     """The state of the instance after the change. ``instance.why`` is the reason for the change."""
 
 
+class PastSplit(msgspec.Struct, frozen=True):
+    """A change to a service's split. The first five fields are those of ``PastChange``."""
+
+    revision: Revision
+    time_ms: int
+    protocol: str
+    """Empty if the registry itself advanced or rolled back a rollout."""
+    by: str
+    address: str
+    split: Split
+    """The split after the change. It has no shares if it was removed."""
+    why: str
+    """A description of the rollout's step and state, or "" if an operator set the shares."""
+
+
 class PastChanges(msgspec.Struct, frozen=True):
     """One page of changes, ordered from newest to oldest."""
 
@@ -44,6 +60,8 @@ class PastChanges(msgspec.Struct, frozen=True):
     """The cursor for requesting the next page of older changes, or 0 on the last page."""
     is_complete: bool = True
     """False if part of the requested time range has already been dropped from the history."""
+    splits: list[PastSplit] = []
+    """The changes to splits in the same range of revisions as ``changes``."""
 
 
 class _WireChange(PastChange, frozen=True):
@@ -56,19 +74,20 @@ class _WireChanges(msgspec.Struct, frozen=True):
     changes: list[_WireChange]
     before: Revision = 0
     is_complete: bool = True
+    splits: list[PastSplit] = []
 
 
 def encode_history(page: PastChanges) -> bytes:
     """Encode a page of the history for the native protocol."""
     changes = [_WireChange(*astuple(change)) for change in page.changes]
-    return msgspec.json.encode(_WireChanges(changes, page.before, page.is_complete))
+    return msgspec.json.encode(_WireChanges(changes, page.before, page.is_complete, page.splits))
 
 
 def decode_history(data: bytes) -> PastChanges:
     """Decode a page of the history that was received over the native protocol."""
     page = msgspec.json.decode(data, type=_WireChanges)
     changes = [PastChange(*astuple(change)) for change in page.changes]
-    return PastChanges(changes, page.before, page.is_complete)
+    return PastChanges(changes, page.before, page.is_complete, page.splits)
 
 
 class PastService(msgspec.Struct, frozen=True):

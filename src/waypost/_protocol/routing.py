@@ -11,7 +11,7 @@ import msgspec
 
 from waypost._protocol.field_limits import validate_fields
 from waypost.errors import Invalid
-from waypost.model import Revision
+from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
 
 PIN_HEADER: Final = "waypost-version"
@@ -83,6 +83,48 @@ class RoutingRule(msgspec.Struct, frozen=True):
         }
         total = sum(shares.values())
         return {version: share / total for version, share in shares.items()}
+
+
+class Split(msgspec.Struct, frozen=True):
+    """The share of a service's calls that each version receives."""
+
+    service: ServiceName
+    shares: dict[str, float]
+    """The percentage for each version, or an empty dict if the service has no split."""
+    allows_pinning: bool
+    """Whether the request header ``waypost-version`` may select a version."""
+    rollout: Rollout | None
+    """The rollout that set the shares, or None if an operator set them."""
+    revision: Revision
+    """The revision at which the split was stored, or 0 if the service has no split."""
+
+
+class SplitList(msgspec.Struct, frozen=True):
+    """The splits that a client may see, sorted by service."""
+
+    splits: list[Split]
+    has_more: bool
+    """True if the list was too long and is incomplete."""
+
+
+def split_of(service: ServiceName, rule: RoutingRule | None) -> Split:
+    """Return a service's rule in the form that the APIs show."""
+    rule = rule or RoutingRule({})
+    return Split(service, rule.shares, rule.allows_pinning, rule.rollout, rule.revision)
+
+
+def shares_text(shares: dict[str, float]) -> str:
+    """Format shares as the arguments of ``waypost split``."""
+    return " ".join(f"{version}={share:g}" for version, share in shares.items())
+
+
+def rollout_text(rollout: Rollout | None) -> str:
+    """Describe a rollout's progress and the reason for its state, or return "" for None."""
+    if rollout is None:
+        return ""
+    step = f"step {rollout.step + 1} of {len(rollout.steps)}"
+    text = f"rollout of {rollout.version}, {rollout.state.replace('_', ' ')} at {step}"
+    return f"{text}: {rollout.why}" if rollout.why else text
 
 
 def validate_rule(rule: RoutingRule) -> RoutingRule:

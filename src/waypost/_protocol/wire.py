@@ -434,7 +434,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request for diagnostic data. The response is a ``PIECE`` frame that contains JSON."""
 
-    what: Literal["history", "at", "overview", "services", "keys", "overrides"]
+    what: Literal["history", "at", "overview", "services", "keys", "overrides", "splits"]
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
@@ -449,6 +449,8 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The site whose services are listed by a ``services`` request."""
     prefix: str = ""
     """The prefix of the keys that a ``keys`` request returns."""
+    min_revision: Revision = 0
+    """The latest revision that the client has seen, for a ``splits`` request."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):

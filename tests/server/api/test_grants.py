@@ -40,6 +40,7 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 ONE = "/api/v1/services/orders/instances/o-1"
+SPLIT = "/api/v1/services/orders/split"
 HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/services": [Attempt("list", "/api/v1/services")],
     "GET /api/v1/services/{service}": [
@@ -86,6 +87,10 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET {one}/override": [Attempt("see", f"{ONE}/override")],
     "PUT {one}/override": [Attempt("change", f"{ONE}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{ONE}/override")],
+    "GET /api/v1/splits": [Attempt("list", "/api/v1/splits")],
+    "GET /api/v1/services/{service}/split": [Attempt("see", SPLIT)],
+    "PUT /api/v1/services/{service}/split": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
+    "DELETE /api/v1/services/{service}/split": [Attempt("change", SPLIT)],
     "GET /api/v1/history": [
         Attempt("list", "/api/v1/history"),
         Attempt("see", "/api/v1/history?service=Orders"),
@@ -318,6 +323,7 @@ class Stage:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await registry.put_node(NodeEntry("machine", "127.1.0.1"))
+        await registry.routing.set_split("orders", {"": 100})
         self.act_for("orders")
         url = f"http://{self.there.server.http_address}/healthz?{SECRET}"
         checks = (

@@ -26,9 +26,11 @@ from waypost._protocol.commands import (
     RegisterChecked,
     ReportCheck,
     SetHealth,
+    SetRouting,
 )
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants
+from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
 from waypost._server.api.xds.resources import IN_ORDER
 from waypost.model import Instance, LoadReport, Query
@@ -118,6 +120,12 @@ _REST = {
     ),
     f"DELETE {_ONE}/checks/{{check}}": _PLAIN,
     f"POST {_ONE}/checks/{{check}}/report": _bodies({"status": "critical", "output": HUGE}),
+    "PUT /api/v1/services/{service}/split": _bodies(
+        {"shares": {HUGE: 100}}, {"shares": {"1": 1e308, "2": -1e308}}, {"shares": {"": 100}}
+    ),
+    "GET /api/v1/services/{service}/split": _PLAIN,
+    "DELETE /api/v1/services/{service}/split": _PLAIN,
+    "GET /api/v1/splits": _PLAIN,
     "POST /api/v1/batch": _bodies(
         {"items": [{"op": "register", "service": "odd", "id": ID, **_INSTANCE}] * 100},
         {"items": [{"op": "deregister", "service": "odd", "id": f"i{n}"} for n in range(100)]},
@@ -351,6 +359,12 @@ COMMANDS: dict[type, list[ClientCommand]] = {
         Override("odd", ID, OperatorValues(meta={"nacos.alias": "orders"})),
         Override("odd", ID, OperatorValues(float("nan")), ("weight",) * 1_000),
     ],
+    SetRouting: [
+        SetRouting("odd", RoutingRule({"1": float("nan")})),
+        SetRouting("odd", RoutingRule({"1": 100}, rollout=Rollout("1", {}, (), -1))),
+        SetRouting("odd", RoutingRule({"1": 5e-324, "2": 100}, revision=NUMBER_MAX)),
+        SetRouting("orders", RoutingRule({"odd": 100})),
+    ],
     PutCheck: [PutCheck("odd", ID, "", Check("serfHealth", kind="manual"), "critical", TEXT)],
     DropCheck: [DropCheck("odd", ID, "", HUGE), DropCheck("odd", ID, "", CHECK)],
     ReportCheck: [ReportCheck("odd", ID, "", CHECK, "critical", "\0" * 4_096)],
@@ -383,7 +397,7 @@ NATIVE: dict[int, list[object]] = {
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
-        for what in ("history", "at", "overview", "services", "keys", "overrides")
+        for what in ("history", "at", "overview", "services", "keys", "overrides", "splits")
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],

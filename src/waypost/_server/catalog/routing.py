@@ -30,6 +30,13 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
         return Refused(
             Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
         )
+    rollout = None if before is None else before.rollout
+    if rollout and rollout.is_active and command.cas is None and not (rule and rule.rollout):
+        return Refused(
+            Rejected.code,
+            f"A rollout of version {rollout.version} controls the split of {service!r}. Wait for "
+            "it to end, or abort it.",
+        )
     if rule is None:
         if rules.pop(service, None) is None:
             return 0
@@ -37,7 +44,8 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     elif before is None and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
         return Refused(
             Rejected.code,
-            f"The registry already has {RULES_MAX} splits. Remove one first.",
+            f"The registry already has {RULES_MAX} splits. Remove one with 'waypost split NAME "
+            "--remove'.",
         )
     else:
         rule = rules[service] = replace(rule, revision=catalog.revision)

@@ -40,6 +40,7 @@ from waypost._protocol.commands import (
     RegisterChecked,
     ReportCheck,
     SetHealth,
+    SetRouting,
     cost_of,
     encode_part,
 )
@@ -61,6 +62,7 @@ from waypost._server.registry.operations.agents import RUN_AGENT
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost._server.registry.operations.overrides import validate_override
+from waypost._server.registry.operations.routing import validate_split
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.registry.traffic.reports import validate_report
@@ -357,6 +359,10 @@ class RequestHandler:
                 if self._principal is not None:
                     self._principal.require([override])
                 validate_override(catalog, override)
+            elif isinstance(command, SetRouting):
+                is_registering = True
+                commands[place] = _with_canonical_service(command)
+                validate_split(command)
             else:
                 commands[place] = _with_canonical_service(command)
                 validate_instance_id(command.id)
@@ -502,6 +508,9 @@ class RequestHandler:
                 return msgspec.json.encode(await self._texts_under(request.prefix))
             case "overrides":
                 return msgspec.json.encode(await self._registry.overrides.listed(request.service))
+            case "splits":
+                await self._reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
+                return msgspec.json.encode(await self._registry.routing.listed(request.service))
             case "overview":
                 return msgspec.json.encode(
                     await diagnostics.overview(self._registry.status(), request.limit)
@@ -881,7 +890,8 @@ class RequestHandler:
 
 _Request = TypeVar("_Request", bound=msgspec.Struct)
 _Command = TypeVar(
-    "_Command", bound=Deregister | SetHealth | Override | PutCheck | DropCheck | ReportCheck
+    "_Command",
+    bound=Deregister | SetHealth | Override | SetRouting | PutCheck | DropCheck | ReportCheck,
 )
 
 

@@ -8,9 +8,10 @@ from typing import Final
 from waypost._protocol.diagnostics import Overview, PastChanges
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
+from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers
+from waypost._server.api.rest import handlers, splits
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     Alive,
@@ -44,6 +45,7 @@ from waypost._server.registry.diagnostics.overview import (
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
+_SPLIT: Final = f"{SERVICES_PATH}/{{service}}/split"
 _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
 _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
@@ -103,7 +105,7 @@ _CONSOLE_OPERATIONS: Final = (
     _read(
         "/api/v1/history",
         console.history,
-        "List instance changes, newest first",
+        "List the changes to instances and splits, newest first",
         PastChanges,
         Parameter("service", "Only include changes to this service."),
         Parameter("id", "Only include changes to this instance."),
@@ -352,6 +354,23 @@ OPERATIONS: Final = (
         summary="Report the result of a health check",
         parameters=(_INCARNATION,),
         body=CheckReport,
+        responses={200: Done},
+    ),
+    _read("/api/v1/splits", splits.list_splits, "List the traffic splits", SplitList),
+    _read(_SPLIT, splits.get_split, "Get the traffic split of a service", Split),
+    Operation(
+        method="PUT",
+        path=_SPLIT,
+        handler=splits.put_split,
+        summary="Split the traffic of a service between its versions",
+        body=splits.SplitBody,
+        responses={200: Done},
+    ),
+    Operation(
+        method="DELETE",
+        path=_SPLIT,
+        handler=splits.remove_split,
+        summary="Remove the traffic split of a service",
         responses={200: Done},
     ),
     Operation(

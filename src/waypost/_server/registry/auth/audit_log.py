@@ -5,7 +5,8 @@ exception is a node that installs a snapshot from a peer, whose trail lacks the 
 snapshot skipped.
 
 A write is recorded if its log entry names a principal. This is the case for every client that sends
-a token, and for all clients while authentication is enforced. Key values and token hashes are never
+a token, and for all clients while authentication is enforced. The steps that a node takes in a
+rollout are recorded with an empty identity. Key values and token hashes are never
 recorded.
 
 Logins, rejected requests and key reads do not pass through the replicated log. Each node records
@@ -34,11 +35,13 @@ from waypost._protocol.commands import (
     Override,
     Refused,
     Register,
+    SetRouting,
     Transact,
 )
 from waypost._protocol.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.auth.audit_retention import copy_fairly
 from waypost.model import Revision
@@ -351,9 +354,21 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
             "reset": [*command.reset] or None,
         }
         fields |= {field: value for field, value in named.items() if value is not None}
+    elif isinstance(command, SetRouting):
+        fields |= _rule_fields(command.rule)
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
+
+
+def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
+    if rule is None:
+        return {"removed": True}
+    fields: dict[str, Any] = {"shares": rule.shares, "allows_pinning": rule.allows_pinning}
+    if (rollout := rule.rollout) is not None:
+        fields |= {"rollout": rollout.version, "state": rollout.state, "step": rollout.step}
+        fields |= {"why": rollout.why} if rollout.why else {}
+    return fields
 
 
 @cache

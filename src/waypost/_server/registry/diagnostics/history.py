@@ -1,4 +1,4 @@
-"""Query past changes to instances, and reconstruct a service at an earlier time.
+"""Query past changes to instances and splits, and reconstruct a service at an earlier time.
 
 Timestamps come from the leader's wall clock and are stored in each log entry, so every member
 returns the same result.
@@ -8,12 +8,14 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService
+from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.routing import rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.registry.chunking import cooperatively
 from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, ServiceName
@@ -58,6 +60,39 @@ async def changes_of(
         if len(found) >= request.limit:
             return PastChanges(found, entry.revision)
     return PastChanges(found, is_complete=_begins_ms(history) <= request.time_ms)
+
+
+async def with_splits(
+    page: PastChanges,
+    history: RuleHistory,
+    request: Inspect,
+    shows: Callable[[str], bool],
+    shows_author: Callable[[str], bool],
+) -> PastChanges:
+    """Add the changes to splits to a page of instance changes, and cut it to the limit again."""
+    if request.id:
+        return page
+    splits: list[PastSplit] = []
+    async for change in cooperatively(list(reversed(history.changes))):
+        revision, service, author = change.revision, change.service, change.author
+        is_full = len(splits) >= request.limit and revision < splits[-1].revision
+        if is_full or revision < page.before or change.time_ms < request.time_ms:
+            break
+        is_due = not request.before or revision < request.before
+        if is_due and request.service in ("", service) and shows(service):
+            split = split_of(service, change.rule)
+            who = (author.name, author.address) if shows_author(service) else ("", "")
+            why = rollout_text(split.rollout)
+            splits.append(PastSplit(revision, change.time_ms, author.protocol, *who, split, why))
+    revisions = sorted(
+        [each.revision for each in page.changes] + [each.revision for each in splits]
+    )
+    if not splits or len(revisions) < request.limit:
+        has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
+        return PastChanges(page.changes, page.before, page.is_complete and not has_gap, splits)
+    oldest = revisions[-request.limit]
+    changes = [each for each in page.changes if each.revision >= oldest]
+    return PastChanges(changes, oldest, splits=[each for each in splits if each.revision >= oldest])
 
 
 async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:

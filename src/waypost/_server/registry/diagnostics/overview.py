@@ -90,10 +90,9 @@ class Diagnostics:
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         self._require(request.service)
-        node = self._node
-        return await past.changes_of(
-            node.catalog.history, request, self._visible().catalog.shows, _may_operate
-        )
+        catalog, shows = self._node.catalog, self._visible().catalog.shows
+        page = await past.changes_of(catalog.history, request, shows, _may_operate)
+        return await past.with_splits(page, catalog.rule_history, request, shows, _may_operate)
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
         self._require(service)

@@ -1,0 +1,144 @@
+"""The ``waypost split`` command, which sets, shows, lists and removes traffic splits."""
+
+import re
+from collections import Counter
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import client_command
+from waypost._cli.terminal import echo, warn
+from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.routing import PIN_HEADER, Split, rollout_text, shares_text, split_of
+from waypost.errors import did_you_mean
+from waypost.model import is_pickable, validate_service
+
+
+def _share(text: str) -> tuple[str, float]:
+    """Parse ``VERSION=PERCENT``. The version may be empty, or may contain an equals sign."""
+    version, equals, percent = text.rpartition("=")
+    try:
+        return version, float(percent.removesuffix("%") if equals else "")
+    except ValueError:
+        raise click.BadParameter(
+            f"Expected VERSION=PERCENT, such as 2.14=95, but got {text!r}."
+        ) from None
+
+
+@click.command(short_help="Split a service's traffic between its versions.")
+@click.argument("name", default="")
+@click.argument("shares", type=_share, nargs=-1, metavar="[VERSION=PERCENT]...")
+@click.option(
+    "--allow-pinning",
+    is_flag=True,
+    help=f"Let the request header '{PIN_HEADER}' select a version, even one without a share.",
+)
+@click.option("--remove", is_flag=True, help="Remove the split, so that all versions get calls.")
+@client_command("manage the traffic splits")
+async def split(
+    registry: "waypost.Registry",
+    name: str,
+    shares: tuple[tuple[str, float], ...],
+    allow_pinning: bool,
+    remove: bool,
+) -> None:
+    """Set or show the percentage of calls that each version of the service NAME receives.
+
+    The percentages must add up to 100, and do not depend on the number of instances. Without NAME,
+    all splits are listed.
+
+    \b
+      waypost split orders 2.14=95 2.15=5
+      waypost split orders
+      waypost split orders --remove
+
+    \b
+    Exit codes: 0 success, 4 a rollout controls the split.
+    """
+    if remove and (shares or not name):
+        raise click.UsageError("--remove takes only a service name. Give NAME and no shares.")
+    if allow_pinning and not shares:
+        raise click.UsageError("--allow-pinning is part of a split. Give the shares as well.")
+    if len(dict(shares)) < len(shares):
+        raise click.UsageError("A version has two shares. Name each version once.")
+    if re.search(r"=[0-9.]+%?$", name) and not remove:
+        raise click.UsageError(f"{name!r} is not a service name. Give NAME before the shares.")
+    if not name:
+        await _list(registry)
+        return
+    if shares:
+        await registry.split(name, dict(shares), allows_pinning=allow_pinning)
+    elif remove:
+        await registry.remove_split(name)
+    await _show(registry, name)
+
+
+async def _list(registry: "waypost.Registry") -> None:
+    listed = await registry.splits()
+    if not output.is_for_people():
+        output.print_json(listed)
+    elif listed.splits:
+        rows = (
+            (
+                each.service,
+                shares_text(each.shares),
+                "allowed" if each.allows_pinning else "",
+                rollout_text(each.rollout),
+            )
+            for each in listed.splits
+        )
+        output.print_table(("SERVICE", "SHARES", "PINNING", "ROLLOUT"), rows)
+    else:
+        echo("There are no splits.")
+    if listed.has_more:
+        warn("The list was too long and is incomplete. Show the split of one service.")
+
+
+async def _show(registry: "waypost.Registry", name: str) -> None:
+    splits = (await registry.splits(name)).splits
+    shown = splits[0] if splits else split_of(validate_service(name), None)
+    healthy = await _healthy_by_version(registry, name)
+    if not output.is_for_people():
+        output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
+    elif not splits:
+        echo(f"{name} has no split, so the version of an instance does not affect its calls.")
+    else:
+        rows = (
+            (version or "(none)", f"{shown.shares.get(version, 0):g}%", str(healthy[version]))
+            for version in dict.fromkeys([*shown.shares, *sorted(healthy)])
+        )
+        notes = [f"The header '{PIN_HEADER}' may select a version."] if shown.allows_pinning else []
+        if shown.rollout is not None:
+            notes.append(f"Set by the {rollout_text(shown.rollout)}")
+        output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows, *notes)
+    if healthy:
+        _warn_of_unserved(shown, healthy)
+    else:
+        names = [each.shown_service for each in (await registry.services()).services]
+        warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
+
+
+async def _healthy_by_version(registry: "waypost.Registry", name: str) -> Counter[str]:
+    """Return the number of healthy instances of each registered version, which may be 0."""
+    healthy = Counter[str]()
+    try:
+        records = (await registry.resolve(name, health="any")).records
+    except MissingSites:
+        return healthy
+    for record in records:
+        healthy[record.instance.version] += is_pickable(record)
+    return healthy
+
+
+def _warn_of_unserved(shown: Split, healthy: Counter[str]) -> None:
+    wanted = [version for version, share in shown.shares.items() if share]
+    if unserved := [version for version in wanted if not healthy[version]]:
+        effect = "The other versions receive that share"
+        if unserved == wanted:
+            effect = "Calls ignore the split"
+        warn(
+            f"No healthy instance has version {' or '.join(map(repr, unserved))}. {effect} until "
+            f"one does. The registered versions are {', '.join(map(repr, sorted(healthy)))}."
+        )

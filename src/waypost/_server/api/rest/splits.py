@@ -1,0 +1,35 @@
+"""Handlers for the traffic splits of services."""
+
+import msgspec
+
+from waypost._protocol.routing import split_of
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.rest.bodies import Done
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.handlers import json_response
+
+
+class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The percentage of calls for each version. The percentages must add up to 100."""
+
+    shares: dict[str, float]
+    allows_pinning: bool = False
+
+
+async def list_splits(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(await call.registry.routing.listed())
+
+
+async def get_split(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(split_of(call.service, call.registry.routing.get(call.service)))
+
+
+async def put_split(call: Call, body: SplitBody) -> Response:
+    revision = await call.registry.routing.set_split(
+        call.service, body.shares, allows_pinning=body.allows_pinning
+    )
+    return json_response(Done(revision))
+
+
+async def remove_split(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(Done(await call.registry.routing.clear(call.service)))
