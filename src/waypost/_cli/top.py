@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 import click
 import msgspec
@@ -16,20 +17,39 @@ from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import Overview, PastChange, PastSplit, decode_history
+from waypost._protocol.diagnostics import (
+    Overview,
+    PastChange,
+    PastSplit,
+    ServiceTraffic,
+    TrafficFigures,
+    decode_history,
+)
 from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
+_FIGURES: Final = ("REQ/S", "ERRORS", "P99")
+_ERROR_RATE_HIGH: Final = 0.01
+"""The share of errors that is shown in red. Few services aim for less than 99% successes."""
+_CONSUMERS_MAX: Final = 8
+"""The number of consumers to show, which leaves room for the instances."""
+_INSTANCES_MAX: Final = 200
+"""The number of instances to render. No terminal has more lines."""
+
 
 @click.command(short_help="Show a live overview of the cluster and its services.")
+@click.argument("service", default="")
 @client_command("get the overview")
-async def top(registry: "waypost.Registry") -> None:
+async def top(registry: "waypost.Registry", service: str) -> None:
     """Show a live view of the members, the least healthy services and the latest changes.
 
-    Press Ctrl-C to exit. When the output is piped, the overview is printed once as JSON.
+    With SERVICE, show the traffic of that service by version, consumer and instance. Press Ctrl-C
+    to exit. When the output is piped, the view is printed once as JSON.
     """
-    first = await core_of(registry).inspect(Inspect("overview", limit=100))
+    core = core_of(registry)
+    request = Inspect("traffic", service) if service else Inspect("overview", limit=100)
+    first = await core.inspect(request)
     if not output.is_for_people():
         output.print_json(msgspec.Raw(status_json_view(first)))
         return
@@ -38,10 +58,16 @@ async def top(registry: "waypost.Registry") -> None:
             rows = max(2, (live.console.height - 12) // 2)
             try:
                 async with asyncio.timeout(2):
-                    now = await core_of(registry).inspect(Inspect("overview", limit=rows))
-                    past = await core_of(registry).inspect(Inspect("history", limit=rows))
-                changes = newest_first(decode_history(past))[:rows]
-                screen = _screen(msgspec.json.decode(now, type=Overview), changes)
+                    if service:
+                        traffic = msgspec.json.decode(
+                            await core.inspect(request), type=ServiceTraffic
+                        )
+                        screen = _traffic_screen(service, traffic)
+                    else:
+                        now = await core.inspect(Inspect("overview", limit=rows))
+                        past = await core.inspect(Inspect("history", limit=rows))
+                        changes = newest_first(decode_history(past))[:rows]
+                        screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:
                 screen = styled(f"The registry is not responding. {error}", "bold red")
             live.update(screen, refresh=True)
@@ -78,6 +104,7 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
                 if each.pickable < each.instances
                 else "green",
             ),
+            *_cells(each.traffic, is_disputed=bool(each.traffic and each.traffic.is_disputed)),
             ", ".join(f"{count} {health}" for health, count in each.by_health.items())
             or "no instances left",
         )
@@ -92,9 +119,61 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
             if each.message != status.unready_reason
         ),
         _table(("MEMBER", "ROLE", "LAG"), members),
-        _table(("SERVICE", "USABLE", "HEALTH"), services),
+        _table(("SERVICE", "USABLE", *_FIGURES, "HEALTH"), services),
         _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),
     )
+
+
+def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
+    now = traffic.current
+    notes = [styled(f"Traffic to {service} during the last 30 seconds", "bold")]
+    if not traffic.is_collected:
+        notes.append(styled("This node runs with --no-traffic, so it has no figures.", "yellow"))
+    elif now is None:
+        notes.append(styled("No consumer has reported traffic. Reports take 20 s to appear.", ""))
+    elif now.is_disputed:
+        notes.append(styled("The consumers disagree. Compare their rows below.", "yellow"))
+    if traffic.is_partial:
+        notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
+    if now is None:
+        return Group(*notes)
+    versions = [
+        (each.version or "(none)", *_cells(each.current))
+        for each in traffic.versions
+        if each.current
+    ]
+    consumers = [
+        (each.consumer + (" (capped)" if each.is_capped else ""), *_cells(each.current))
+        for each in sorted(traffic.consumers or (), key=lambda each: _rank(each.current))
+    ]
+    instances = [
+        (each.id, each.version, *_cells(each.current))
+        for each in sorted(traffic.instances, key=lambda each: _rank(each.current))
+    ]
+    return Group(
+        *notes,
+        _table(("VERSION", *_FIGURES), [("(all)", *_cells(now)), *versions]),
+        *([_table(("CONSUMER", *_FIGURES), consumers[:_CONSUMERS_MAX])] if consumers else []),
+        *([f"and {len(consumers) - _CONSUMERS_MAX} more"] if consumers[_CONSUMERS_MAX:] else []),
+        _table(("INSTANCE", "VERSION", *_FIGURES), instances[:_INSTANCES_MAX]),
+    )
+
+
+def _rank(figures: TrafficFigures) -> tuple[float, float]:
+    return -figures.errors, -figures.rate
+
+
+def _cells(figures: TrafficFigures | None, *, is_disputed: bool = False) -> list[str | Text]:
+    if figures is None:
+        return ["-"] * len(_FIGURES)
+    errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
+    color = "red" if figures.error_rate >= _ERROR_RATE_HIGH else "yellow" if is_disputed else ""
+    p99 = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
+    return [_number(figures.rate), styled(errors, color), p99]
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> RenderableType:

@@ -135,6 +135,64 @@ class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
     p99_ms: list[float | None]
 
 
+class TrafficList(msgspec.Struct, frozen=True):
+    """The current traffic of the services for which consumers report any."""
+
+    is_collected: bool
+    """False if the node runs with ``--no-traffic``."""
+    is_partial: bool
+    """Whether the node has dropped services to stay within its memory limits."""
+    services: dict[str, TrafficSummary]
+
+
+class VersionTraffic(msgspec.Struct, frozen=True):
+    """The traffic of one version of a service."""
+
+    version: str
+    current: TrafficFigures | None
+    """The current traffic, or None if the version only had traffic earlier."""
+    series: TrafficSeries
+
+
+class InstanceTraffic(msgspec.Struct, frozen=True):
+    """The current traffic of one instance."""
+
+    id: InstanceId
+    version: str
+    current: TrafficFigures
+
+
+class ConsumerTraffic(msgspec.Struct, frozen=True):
+    """The current traffic from one consumer, exactly as the consumer has reported it."""
+
+    consumer: str
+    current: TrafficFigures
+    is_capped: bool
+    """Whether the other identities contradict this one, so that it barely counts in the totals."""
+
+
+class ServiceTraffic(msgspec.Struct, frozen=True):
+    """The current traffic of a service, and its traffic during the last hour."""
+
+    is_collected: bool
+    """False if the node runs with ``--no-traffic``."""
+    is_partial: bool
+    """Whether the node has dropped some reported data to stay within its memory limits."""
+    current: TrafficSummary | None
+    """The current traffic, or None if no consumer reports any."""
+    since_ms: int
+    """The Unix time at which the node started. It knows nothing about earlier traffic."""
+    start_ms: int
+    """The Unix time at which the first step of every series begins."""
+    step_ms: int
+    series: TrafficSeries
+    """The traffic of all versions together."""
+    versions: list[VersionTraffic]
+    instances: list[InstanceTraffic]
+    consumers: list[ConsumerTraffic] | None
+    """The traffic by consumer, or None if the client may not see the service's consumers."""
+
+
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The instance counts of a service. All counts may be zero."""
 

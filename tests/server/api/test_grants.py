@@ -96,6 +96,8 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("see", "/api/v1/history?service=Orders"),
     ],
     "GET /api/v1/past/{service}": [Attempt("see", "/api/v1/past/orders?health=any")],
+    "GET /api/v1/traffic": [Attempt("list", "/api/v1/traffic")],
+    "GET /api/v1/services/{service}/traffic": [Attempt("see", "/api/v1/services/orders/traffic")],
     "GET /api/v1/calls/{service}": [Attempt("change", "/api/v1/calls/orders")],
     "POST /api/v1/keys": [
         Attempt("change", "/api/v1/keys", {"key": "orders/new", "value": "", "revision": 0})

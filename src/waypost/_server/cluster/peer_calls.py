@@ -44,6 +44,8 @@ UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 TRAFFIC: Final = "traffic"
 """The one-way RPC that relays the traffic reports of a node's clients."""
+LEARNER_TRAFFIC: Final = "traffic of a learner"
+"""The same as ``TRAFFIC``, but the receiving member also relays the reports to other learners."""
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 """The default timeout for a call to a peer.

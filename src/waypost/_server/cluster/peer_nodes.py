@@ -16,6 +16,7 @@ from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import (
+    LEARNER_TRAFFIC,
     LOAD,
     RENEW,
     RESPONSE_TIMEOUT_S,
@@ -106,6 +107,7 @@ class Cluster:
         self.serve(LOAD, self._take_load)
         self.serve(REPORT, partial(handle_peer_call, node))
         self.serve(TRAFFIC, node.traffic.take_relayed)
+        self.serve(LEARNER_TRAFFIC, self._take_learner_traffic)
         node.traffic.relay = self._relay_traffic
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
@@ -208,10 +210,22 @@ class Cluster:
         for hello in self.peers.present:
             self.calls.send_oneway(hello.nid, LOAD, body)
 
+    def _traffic_peers(self) -> list[int]:
+        return [hello.nid for hello in self.peers.present if hello.build.max_cluster_version >= V3]
+
     def _relay_traffic(self, body: bytes) -> None:
-        for hello in self.peers.present:
-            if hello.build.max_cluster_version >= V3:
-                self.calls.send_oneway(hello.nid, TRAFFIC, body)
+        # Learners are not connected to each other, so one member relays a learner's reports.
+        members, nids = self._engine.member_status.epoch.members, self._traffic_peers()
+        helpers = [] if self._me.nid in members else [nid for nid in nids if nid in members][:1]
+        for nid in nids:
+            self.calls.send_oneway(nid, LEARNER_TRAFFIC if nid in helpers else TRAFFIC, body)
+
+    async def _take_learner_traffic(self, src: int, body: bytes) -> bytes:
+        status = self._engine.member_status
+        for nid in self._traffic_peers():
+            if nid != src and nid not in status.peers:  # The learner has reached those itself.
+                self.calls.send_oneway(nid, TRAFFIC, body)
+        return await self._node.traffic.take_relayed(src, body)
 
     async def _take_load(self, _: int, body: bytes) -> bytes:
         for load in _decode_reports(body):

@@ -12,4 +12,7 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
     kind: Literal["counter", "gauge", "histogram"]
     help: str
     samples: list[tuple[dict[str, str], float]]
-    """The labels and value of each sample. A histogram lists its buckets, followed by its sum."""
+    """The labels and value of each sample.
+
+    A histogram lists the buckets and then the sum for each set of labels.
+    """

@@ -511,6 +511,9 @@ class RequestHandler:
             case "splits":
                 await self._reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
                 return msgspec.json.encode(await self._registry.routing.listed(request.service))
+            case "traffic":
+                service = validate_service(request.service)
+                return msgspec.json.encode(await diagnostics.service_traffic(service))
             case "overview":
                 return msgspec.json.encode(
                     await diagnostics.overview(self._registry.status(), request.limit)

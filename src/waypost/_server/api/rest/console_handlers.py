@@ -232,6 +232,14 @@ async def graph(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(await call.registry.diagnostics.graph())
 
 
+async def traffic(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(await call.registry.diagnostics.traffic())
+
+
+async def service_traffic(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(await call.registry.diagnostics.service_traffic(call.service))
+
+
 async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(await call.registry.diagnostics.calls(call.service))
 

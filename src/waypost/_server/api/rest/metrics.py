@@ -76,13 +76,15 @@ def family(
 ) -> Iterator[str]:
     """Yield the HELP, TYPE and sample lines of one metric family."""
     yield from _head(name, kind, help_)
-    if kind == "histogram":
-        *buckets, (_, total) = samples
-        yield from (_sample(f"{name}_bucket", *bucket) for bucket in buckets)
-        yield from (_sample(f"{name}_sum", {}, total), _sample(f"{name}_count", {}, buckets[-1][1]))
-        return
+    count = 0.0
     for labels, value in samples:
-        yield _sample(name, labels, value)
+        if kind != "histogram":
+            yield _sample(name, labels, value)
+        elif "le" in labels:
+            yield _sample(f"{name}_bucket", labels, count := value)
+        else:
+            yield _sample(f"{name}_sum", labels, value)
+            yield _sample(f"{name}_count", labels, count)
 
 
 def _head(name: str, kind: str, help_: str) -> Iterator[str]:

@@ -5,7 +5,7 @@ Both the router and ``/openapi.json`` are built from this table, so they cannot 
 
 from typing import Final
 
-from waypost._protocol.diagnostics import Overview, PastChanges
+from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
 from waypost._protocol.routing import Split, SplitList
@@ -134,6 +134,13 @@ _CONSOLE_OPERATIONS: Final = (
         "/api/v1/consensus", console.consensus, "Get recent elections and writes", ConsensusReport
     ),
     _read("/api/v1/graph", console.graph, "Get the service dependency graph", Graph),
+    _read("/api/v1/traffic", console.traffic, "Get the current traffic of services", TrafficList),
+    _read(
+        "/api/v1/services/{service}/traffic",
+        console.service_traffic,
+        "Get the traffic of a service during the last hour",
+        ServiceTraffic,
+    ),
     _read(
         "/api/v1/calls/{service}",
         console.calls,

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.diagnostics import TrafficFigures
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.balance.explanation import Choice
 from waypost.errors import Invalid
@@ -43,6 +44,8 @@ class Dependency(msgspec.Struct, frozen=True):
     consumer: str
     service: ServiceName
     processes: int
+    traffic: TrafficFigures | None = None
+    """The consumer's current traffic to the service, or None if it reports none."""
 
 
 class SampledCall(msgspec.Struct, frozen=True):

@@ -15,6 +15,9 @@ from waypost._protocol.diagnostics import (
     PastChanges,
     PastService,
     ServiceHealth,
+    ServiceTraffic,
+    TrafficFigures,
+    TrafficList,
 )
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
@@ -30,6 +33,7 @@ from waypost._server.registry.diagnostics.node_reports import (
     gather_reports,
 )
 from waypost._server.registry.node import Node
+from waypost._server.registry.traffic.views import consumer_traffic, service_traffic, traffic_list
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
 
@@ -125,9 +129,16 @@ class Diagnostics:
         is_admin = principal is None or not principal.is_limited or principal.identity.grants.admin
         members = self._members(reports) if is_admin else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
-        listed = services[offset : offset + limit]
+        listed = await self._with_traffic(services[offset : offset + limit])
         failures = await self._first_failures(listed)
         return Overview(status, members, quorum, down, degraded, len(services), listed, failures)
+
+    async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
+        summary = self._node.traffic.store.summary
+        return [
+            msgspec.structs.replace(each, traffic=summary(each.service))
+            async for each in cooperatively(services)
+        ]
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
         catalog, failures = self._visible().catalog, dict[str, Failure]()
@@ -218,17 +229,39 @@ class Diagnostics:
     async def graph(self) -> Graph:
         """Return the dependency graph of the services that the principal may operate."""
         counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
+        shown_as = self._consumer_names()
         for report in await gather_reports(self._node, "dependencies"):
             for each in report.dependencies:
                 if _may_operate(each.service):
-                    counts[each.consumer if shows(each.consumer) else "?", each.service] += (
-                        each.processes
-                    )
+                    counts[shown_as(each.consumer), each.service] += each.processes
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [
             await self._node.observers.responses.health(name) async for name in cooperatively(names)
         ]
-        return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
+        figures: dict[tuple[str, str], TrafficFigures] = {}
+        async for service in cooperatively({service for _, service in counts}):
+            if window := self._node.traffic.store.window(service):
+                for row in await consumer_traffic(window, shown_as):
+                    figures[row.consumer, service] = row.current
+        edges = [Dependency(*pair, n, figures.get(pair)) for pair, n in sorted(counts.items())]
+        return Graph(edges, await self._with_traffic(services))
+
+    def _consumer_names(self) -> Callable[[str], str]:
+        """Return a function that hides the names of consumers that the principal may not see."""
+        shows = self._visible().catalog.shows
+        return lambda consumer: consumer if shows(consumer) else "?"
+
+    async def traffic(self) -> TrafficList:
+        """Return the current traffic of the services that the principal may resolve."""
+        self._require("")
+        return await traffic_list(self._node.traffic, self._visible().catalog.shows)
+
+    async def service_traffic(self, service: str) -> ServiceTraffic:
+        """Return the traffic of a service. Its consumers are shown as in ``graph``."""
+        self._node.admit("list")
+        require_request(wire.RESOLVE, "view the traffic of", service)
+        shown_as = self._consumer_names() if _may_operate(service) else None
+        return await service_traffic(self._node.traffic, service, shown_as)
 
     async def calls(self, service: str) -> SampledCalls:
         if not _may_operate(service):

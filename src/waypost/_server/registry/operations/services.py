@@ -71,6 +71,7 @@ from waypost._server.registry.operations.routing import RoutingOperations
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
+from waypost._server.registry.traffic.views import traffic_metrics
 from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
@@ -443,9 +444,9 @@ class NodeRegistry:
         return [metric for count in self._metrics for metric in count()]
 
     async def service_metrics(self) -> list[Metric]:
-        return metrics_of_services(
-            await self.diagnostics.worst_first(set(missing_services(self._node)))
-        )
+        services = await self.diagnostics.worst_first(set(missing_services(self._node)))
+        traffic = await traffic_metrics(self._node.traffic, self._visible().catalog.shows)
+        return metrics_of_services(services) + traffic
 
     def count_also(self, metrics: Callable[[], list[Metric]]) -> None:
         """Register a callback that provides additional metrics."""

@@ -5,6 +5,7 @@ less often clients are asked to send them, which bounds the share of the node's 
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -19,19 +20,26 @@ from waypost._protocol.traffic import (
     TrafficReport,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.chunking import cooperatively, in_slices
+from waypost._server.registry.chunking import at_once, cooperatively, in_slices
 from waypost._server.registry.traffic.store import SLOT_S, Reporter, TrafficStore
-from waypost.errors import Invalid
+from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 
 ROWS_PER_S: Final = 9_000
 """The rate of reported instances above which clients report less often. It takes 4% of a core."""
+ROWS_PER_SLOT_MAX: Final = 4 * ROWS_PER_S * SLOT_S
+"""The number of rows from a node's own clients above which it rejects the busiest identities.
+
+The limit protects the peers from clients that ignore the interval.
+"""
 INTERVAL_S_MAX: Final = 15.0
 """The longest interval between reports, so that a rollout still sees a failure soon."""
 RELAY_S: Final = 0.5
 """How long reports are collected before they are relayed in one message."""
 _ROWS_PER_FRAME: Final = 15
 """The number of rows that take as long to process as an empty report."""
+_BUCKETS_PER_ROW: Final = 12
+"""The number of buckets that take as long to process as an empty row."""
 _RELAYED_ROWS_MAX: Final = 2_000
 """The number of rows at which reports are relayed at once, which keeps the messages small."""
 _LATE_S: Final = 2.0
@@ -80,6 +88,7 @@ class Traffic:
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
+        self._own_slot, self._own_rows, self._rows_by_identity = 0, 0, Counter[str]()
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -104,7 +113,10 @@ class Traffic:
         known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
         report.services = {name: rows for name, rows in known.items() if rows}
         now_s = self._now_s()
+        self._admit(identity, report, now_s)
         size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
+        self._own_rows += size
+        self._rows_by_identity[identity] += size
         if self.relay is not None and report.services:
             self._unrelayed.append(_Relayed(identity, now_s, report))
             self._unrelayed_rows += size
@@ -112,6 +124,19 @@ class Traffic:
                 self._relay()
             elif self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(RELAY_S, self._relay)
+
+    def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
+        by_identity = self._rows_by_identity
+        if (slot := int(now_s // SLOT_S)) != self._own_slot:
+            self._own_slot, self._own_rows = slot, 0
+            by_identity.clear()
+        if min(self._own_rows, by_identity[identity] * len(by_identity)) > ROWS_PER_SLOT_MAX:
+            for name in report.services:
+                self.store.note_dropped(name, now_s)
+            raise Overloaded(
+                "The clients of this identity send too many traffic reports. Discard this report, "
+                "and follow the interval in the responses."
+            )
 
     def _known_rows(self, name: ServiceName, rows: list[InstanceCounts]) -> list[InstanceCounts]:
         """Drop the rows of unknown versions, and clear the ids of unknown instances.
@@ -148,10 +173,11 @@ class Traffic:
             for row in rows:
                 total = by_version.get(row.version) or by_version.setdefault(row.version, Counts())
                 total.add(row.counts)
+                size += 1 + len(row.counts.latency) // _BUCKETS_PER_ROW
             self.store.add(reporter, name, rows, by_version, period)
             for callback in self.on_counts:
                 callback(reporter.identity, name, by_version)
-            size += len(rows) + 2 * len(by_version)
+            size += 2 * len(by_version)
         self._rows += size
         return size
 
@@ -173,7 +199,11 @@ class Traffic:
         complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
         if complete_s >= (self.store.end + 1) * SLOT_S and not is_closing:
-            self._closing = asyncio.create_task(in_slices(self.store.close_until(complete_s)))
+            steps = self.store.close_until(complete_s)
+            if self.store.services:
+                self._closing = asyncio.create_task(in_slices(steps))
+            else:
+                at_once(steps)
 
     def close(self) -> None:
         """Relay the remaining reports, and stop working."""

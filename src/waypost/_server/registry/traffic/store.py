@@ -164,7 +164,7 @@ class TrafficStore:
         self.end = floor(now_s / SLOT_S)
         """The slot that follows the last one that can be read."""
         self.dropped_at = -SLOTS
-        """The latest slot in which a series was evicted or refused."""
+        """The latest slot in which a series was evicted, or a series or a report was refused."""
         self._first_open = self.end
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
         self._owned = defaultdict[str, dict[ServiceName, None]](dict)
@@ -197,8 +197,17 @@ class TrafficStore:
             slot.began_s = min(slot.began_s, from_s)
             slot.is_partial |= not by_version.keys() <= service.versions.keys()
             _add_totals(opened, slot, reporter, by_version, share)
-            share *= service.verdict.latency_weights.get(reporter.identity, 1.0)
-            _add_instances(opened, slot, reporter.identity, rows, share)
+            weight = service.verdict.weights.get(reporter.identity, 1.0)
+            latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
+            _add_instances(
+                opened, slot, reporter.identity, rows, (share * weight, share * latency_weight)
+            )
+
+    def note_dropped(self, name: ServiceName, now_s: float) -> None:
+        """Mark the figures of a service as partial, because a report was not stored."""
+        self.dropped_at = number = floor(now_s / SLOT_S)
+        if name in self.services:
+            self._open[number].services.setdefault(name, ServiceSlot(now_s)).is_partial = True
 
     def _service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
         service = self.services.get(name)
@@ -323,8 +332,7 @@ class TrafficStore:
         """Yield the attempts of this node's own clients by service and version."""
         for name, service in list(self.services.items()):
             for version, series in list(service.versions.items()):
-                if series.own.requests:
-                    yield name, version, series.own
+                yield name, version, series.own
 
 
 def _add_totals(
@@ -345,18 +353,22 @@ def _add_totals(
             if each is None:
                 slot.is_partial = True
             else:
-                each.add_counts(counts, share)
+                each.add_counts(counts, share, share)
 
 
 def _add_instances(
-    opened: _OpenSlot, slot: ServiceSlot, identity: str, rows: list[InstanceCounts], share: float
+    opened: _OpenSlot,
+    slot: ServiceSlot,
+    identity: str,
+    rows: list[InstanceCounts],
+    shares: tuple[float, float],
 ) -> None:
     instances = slot.instances
     for row in rows:
         if row.id:
             key = row.id, row.version
             if sums := instances.get(key) or opened.detail_rows.create(instances, key, identity):
-                sums.add_counts(row.counts, share)
+                sums.add_counts(row.counts, *shares)
             else:
                 slot.is_partial = True
 

@@ -22,13 +22,13 @@ class Sums:
         self.requests = self.errors = 0.0
         self.latency = _EMPTY[:]
 
-    def add_counts(self, counts: Counts, share: float) -> None:
-        """Add a share of a report's attempts."""
+    def add_counts(self, counts: Counts, share: float, latency_share: float) -> None:
+        """Add a share of a report's attempts, and a share of its histogram."""
         self.requests += counts.requests * share
         self.errors += counts.errors * share
         latency = self.latency
         for bucket, count in counts.latency.items():
-            latency[bucket] += count * share
+            latency[bucket] += count * latency_share
 
     def scaled(self, factor: float, latency_factor: float) -> "Sums":
         """Return a copy in which the counts and the histogram are multiplied by the factors."""
