@@ -93,6 +93,7 @@ _HOMES = {
     "WaypostError": "waypost.errors",
     "Balancer": "waypost.integrations._outbound.balancer",
     "AttemptReport": "waypost.integrations._outbound.call_report",
+    "CallRequest": "waypost.integrations._outbound.call_request",
     "CallReport": "waypost.integrations._outbound.call_report",
     "explain": "waypost.integrations._outbound.call_report",
     "Change": "waypost.model",

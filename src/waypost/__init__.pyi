@@ -67,6 +67,7 @@ from waypost.integrations import urllib3 as urllib3
 from waypost.integrations import wsgi as wsgi
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.call_report import AttemptReport, CallReport, explain
+from waypost.integrations._outbound.call_request import CallRequest
 from waypost.model import (
     Change,
     ChangeKind,
@@ -91,6 +92,7 @@ __all__ = [
     "BlockingWatch",
     "Build",
     "CallReport",
+    "CallRequest",
     "Candidate",
     "Change",
     "ChangeKind",

@@ -40,7 +40,7 @@ from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
-from waypost.balance import DEFAULT_POLICY, Endpoint, Outcome, PolicyName
+from waypost.balance import DEFAULT_POLICY, AffinityKey, Endpoint, Outcome, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._outbound.balancer import (
@@ -50,6 +50,7 @@ from waypost.integrations._outbound.balancer import (
     router_of,
     shared_route,
 )
+from waypost.integrations._outbound.call_request import HeaderItems
 from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.integrations._outbound.sync_call import SyncCall
@@ -255,13 +256,16 @@ class ServiceRegistry:
                 with suppress(UnknownInstance, UnknownService):  # It may have been removed already.
                     self._client.deregister(name, instance.id)
 
-    def get_service(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> str | None:
+    def get_service(
+        self, name: str, policy: PolicyName = DEFAULT_POLICY, *, key: AffinityKey | None = None
+    ) -> str | None:
         """Pick one provider of a service.
 
         Args:
             name: The service name.
-            policy: The load-balancing policy: "least_response_time" (the default), "random",
-                "round_robin" or "weighted".
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin" or "weighted".
+            key: The key for the "affinity" policy. Equal keys get the same provider.
 
         Returns:
             The base URL of the provider, or None if no instance is available.
@@ -272,7 +276,7 @@ class ServiceRegistry:
             Unavailable: The registry is unreachable and nothing is cached.
         """
         try:
-            return url_of(self._view(name, policy).pick())
+            return url_of(self._view(name, policy).pick(key=key))
         except NoInstance:
             return None
 
@@ -464,6 +468,7 @@ class _Choice(NamedTuple):
     endpoint: Endpoint
     is_ambiguous: bool
     """Whether a provider of another service has the same scheme, host and port."""
+    key: AffinityKey | None
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
@@ -488,20 +493,30 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         import httpx2
 
         self._library, self._http, self._chosen = httpx2, http, choice.endpoint
-        self._method, self._url, self._options = method, url, options
+        self._method, self._url, self._options, self.key = method, url, options, choice.key
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
         self.needs_tls = url.startswith("https:")
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
-        headers = httpx2.Headers(options.get("headers"))
+        self._headers = headers = httpx2.Headers(options.get("headers"))
         is_idempotent = _is_replayable(options) and router.may_repeat(method, "", headers)
         super().__init__(
             router, shared_route(choice.service), is_idempotent, method in SAFE_METHODS
         )
 
+    def headers(self) -> HeaderItems:
+        return self._headers.raw
+
     def first(self) -> Endpoint:
-        return self._chosen
+        if self.version in ("", self._chosen.instance.version):
+            return self._chosen
+        if endpoint := self._replacement(super().first()):
+            return endpoint
+        raise NoInstance(
+            f"The call is pinned to version {self.version!r}, but {self._url} belongs to another "
+            "version and cannot be redirected safely. Call the service by name instead."
+        )
 
     def send(self, endpoint: Endpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
         url = self._url
@@ -534,10 +549,13 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return NoInstance(why)
 
     def _untried(self) -> Endpoint | None:
-        endpoint = super()._untried() if self._may_fail_over else None
+        return self._replacement(super()._untried())
+
+    def _replacement(self, endpoint: Endpoint | None) -> Endpoint | None:
+        """Return the endpoint if it may receive the request instead of the chosen provider."""
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
         is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
-        return None if is_downgrade else endpoint
+        return endpoint if self._may_fail_over and not is_downgrade else None
 
 
 def _is_replayable(options: RequestOptions) -> bool:
@@ -572,8 +590,8 @@ class ServiceConsumer:
                 ``registry``.
             registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``close``
                 closes.
-            policy: The load-balancing policy: "least_response_time" (the default), "random",
-                "round_robin" or "weighted".
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin" or "weighted".
 
         Raises:
             Invalid: The service name or the policy is invalid.
@@ -594,7 +612,11 @@ class ServiceConsumer:
         self._lock = threading.Lock()
 
     def get_service_url(
-        self, name: "str | ServiceRegistry | None" = None, registry: ServiceRegistry | None = None
+        self,
+        name: "str | ServiceRegistry | None" = None,
+        registry: ServiceRegistry | None = None,
+        *,
+        key: AffinityKey | None = None,
     ) -> str:
         """Pick one provider of a service.
 
@@ -602,12 +624,13 @@ class ServiceConsumer:
             name: The service name. Defaults to this consumer's service. A ``ServiceRegistry`` in
                 this position is treated as ``registry``.
             registry: The registry to query. Defaults to this consumer's registry.
+            key: The key for the "affinity" policy. Equal keys get the same provider.
 
         Returns:
             The base URL of the provider, to pass to ``call_service``.
 
         Raises:
-            Invalid: The service name is missing or malformed.
+            Invalid: The service name is missing or malformed, or the policy does not use a key.
             NoInstance: No instance is available. The message explains why.
             Denied: The token may not resolve this service.
             Unavailable: The registry is unreachable and nothing is cached.
@@ -623,14 +646,14 @@ class ServiceConsumer:
             )
         registry = registry or self._registry
         service = self._service(registry, name)
-        endpoint = service.pool.pick()
+        endpoint = service.pool.pick(key)
         url = url_of(endpoint.instance)
         with self._lock:
             last = self._chosen.pop(_origin(url), None)
             is_ambiguous = last is not None and (
                 last.is_ambiguous or last.service.name != service.name
             )
-            self._chosen[_origin(url)] = _Choice(registry, service, endpoint, is_ambiguous)
+            self._chosen[_origin(url)] = _Choice(registry, service, endpoint, is_ambiguous, key)
             if last is None and len(self._chosen) > CHOSEN_SPARE:
                 self._forget_oldest()
         return url
@@ -642,7 +665,7 @@ class ServiceConsumer:
         """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
         gone = (
             origin
-            for origin, (_, service, endpoint, _) in self._chosen.items()
+            for origin, (_, service, endpoint, *_) in self._chosen.items()
             if len(self._chosen) > CHOSEN_MAX
             or service.is_released
             or service.pool.find(endpoint.id) is not endpoint

@@ -163,6 +163,17 @@ def test_one_is_chosen_by_its_policy(world: World, server: str, registry: Blocki
     assert found.json["instance"]["id"] == "only"
 
 
+def test_one_follows_the_split(world: World, server: str, registry: BlockingRegistry) -> None:
+    for version, weight in (("1", 1), ("2", 1_000)):
+        where = {"host": "127.1.0.2", "port": 2, "ttl": 0}
+        registry.register("halved", id=version, version=version, weight=weight, **where)
+    registry.split("halved", {"1": 100})
+
+    found = world.run("resolve", "halved", "--one", "--policy", "weighted", server=server)
+
+    assert found.json["instance"]["id"] == "1"
+
+
 def test_an_unknown_policy_is_a_wrong_command_line(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:

@@ -14,7 +14,7 @@ from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.static_instances import is_static
-from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool
+from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool, RoutingRule
 from waypost.balance.refusal import why_none
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
@@ -22,7 +22,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 
 @click.command(short_help="Look up the instances of a service.")
 @click.argument("name")
-@click.option("--one", is_flag=True, help="Pick a single instance.")
+@click.option("--one", is_flag=True, help="Pick a single instance, following the service's split.")
 @click.option(
     "--policy",
     type=Word(sorted(POLICIES)),
@@ -108,7 +108,10 @@ async def resolve(
         )
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
-        pool.replace(records)
+        is_live = result.source not in ("cache", "disk")
+        has_versions = len({each.instance.version for each in records}) > 1
+        rule = await _rule_of(registry, name) if is_live and has_versions else None
+        pool.replace(records, rule=rule)
         records = (pool.pick().record,)
     age_ms = round(result.age * 1000)
     if output.is_for_people():
@@ -122,6 +125,14 @@ async def resolve(
         output.print_json({"service": name, **freshness, **found})
     if not records:
         await _explain_none(registry, name)
+
+
+async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:
+    try:
+        splits = (await registry.splits(name)).splits
+    except waypost.Rejected:  # The cluster version has no splits.
+        return None
+    return RoutingRule(splits[0].shares) if splits else None
 
 
 async def _explain_none(registry: "waypost.Registry", name: str) -> None:

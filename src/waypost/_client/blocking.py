@@ -29,7 +29,7 @@ from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, c
 from waypost._client.service import LiveService, StartedCall, outcome_of_block
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.agents.keys import Description
-from waypost.balance import DEFAULT_POLICY, PolicyName
+from waypost.balance import DEFAULT_POLICY, AffinityKey, PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Change, Health, Instance, Record, Revision, ServiceName, Source
 
@@ -118,36 +118,43 @@ class BlockingService(_Living[LiveService]):
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The instances that can currently be picked."""
+        """The usable instances of all versions."""
         return tuple(endpoint.instance for endpoint in self._ready().pool.endpoints)
 
-    def pick(self) -> Instance:
+    def pick(self, *, key: AffinityKey | None = None) -> Instance:
         """Pick an instance according to the policy.
 
         The call is not tracked. Use ``call`` instead if the policy should learn from response times
         and failures.
 
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
         Returns:
             The chosen instance.
 
         Raises:
+            Invalid: A key was passed, but the policy is not "affinity".
             NoInstance: No instance is available. The message explains why.
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        return self._ready().pool.pick().instance
+        return self._ready().pool.pick(key).instance
 
-    def call(self) -> "BlockingCall":
+    def call(self, *, key: AffinityKey | None = None) -> "BlockingCall":
         """Pick an instance for a ``with`` block, and record the outcome for load balancing.
 
         The duration of the block counts as the response time, and an exception counts as a failure
         of the instance.
 
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
         Returns:
             A context manager that yields the chosen ``Instance``. Entering it raises ``NoInstance``
             if no instance is available.
         """
-        return BlockingCall(self._ready)
+        return BlockingCall(self._ready, key)
 
     @property
     def revision(self) -> Revision:
@@ -191,15 +198,15 @@ class BlockingCall:
     Create it with ``BlockingService.call``.
     """
 
-    __slots__ = ("_ready", "_started")
+    __slots__ = ("_key", "_ready", "_started")
 
-    def __init__(self, ready: Callable[[], LiveService]) -> None:
-        self._ready = ready
+    def __init__(self, ready: Callable[[], LiveService], key: AffinityKey | None) -> None:
+        self._ready, self._key = ready, key
         self._started: StartedCall | None = None
 
     def __enter__(self) -> Instance:
         service = self._ready()
-        self._started = service.begin(service.pool.pick())
+        self._started = service.begin(service.pool.pick(self._key))
         return self._started.endpoint.instance
 
     def __exit__(
@@ -426,8 +433,8 @@ class BlockingRegistry:
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".
-            policy: The load-balancing policy: "least_response_time" (the default), "random",
-                "round_robin" or "weighted".
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin" or "weighted".
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -699,8 +699,8 @@ class Registry:
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".
-            policy: The load-balancing policy: "least_response_time" (the default), "random",
-                "round_robin" or "weighted".
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin" or "weighted".
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -24,7 +24,7 @@ from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FAILED, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
 from waypost._protocol.traffic import bucket_of
-from waypost.balance import Endpoint, Outcome, PolicyName, Pool
+from waypost.balance import AffinityKey, Endpoint, Outcome, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
 
@@ -82,35 +82,42 @@ class Service:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The instances that can currently be picked, including last-resort instances."""
+        """The usable instances of all versions, including last-resort instances."""
         return tuple(endpoint.instance for endpoint in self._pool.endpoints)
 
-    def pick(self) -> Instance:
+    def pick(self, *, key: AffinityKey | None = None) -> Instance:
         """Pick an instance according to the policy, without waiting.
 
         The call is not tracked. Use ``call`` instead if the policy should learn from response times
         and failures.
 
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
         Returns:
             The chosen instance.
 
         Raises:
+            Invalid: A key was passed, but the policy is not "affinity".
             NoInstance: No instance is available, or the view has not been loaded yet.
         """
-        return self._pool.pick().instance
+        return self._pool.pick(key).instance
 
-    def call(self) -> "ServiceCall":
+    def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
         """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
 
         The duration of the block counts as the response time, and an exception counts as a failure
         of the instance. A cancellation counts as a failure only if the call was already unusually
         slow.
 
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
         Returns:
             An asynchronous context manager that yields the chosen ``Instance``. Entering it awaits
             ``ready``, and raises ``NoInstance`` if no instance is available.
         """
-        return ServiceCall(self._live)
+        return ServiceCall(self._live, key)
 
     @property
     def revision(self) -> Revision:
@@ -328,15 +335,15 @@ class ServiceCall:
     Create it with ``Service.call``.
     """
 
-    __slots__ = ("_service", "_started")
+    __slots__ = ("_key", "_service", "_started")
 
-    def __init__(self, service: LiveService) -> None:
-        self._service = service
+    def __init__(self, service: LiveService, key: AffinityKey | None) -> None:
+        self._service, self._key = service, key
         self._started: StartedCall | None = None
 
     async def __aenter__(self) -> Instance:
         await self._service.ready()
-        self._started = self._service.begin(self._service.pool.pick())
+        self._started = self._service.begin(self._service.pool.pick(self._key))
         return self._started.endpoint.instance
 
     async def __aexit__(

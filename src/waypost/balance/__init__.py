@@ -12,6 +12,7 @@ Only the names in ``__all__`` are public. The submodules are internal.
 """
 
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
+from waypost.balance.affinity import AffinityKey
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
@@ -20,6 +21,7 @@ from waypost.balance.pool import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 __all__ = [
     "DEFAULT_POLICY",
     "POLICIES",
+    "AffinityKey",
     "Candidate",
     "Choice",
     "Endpoint",

@@ -23,7 +23,7 @@ from typing import Final
 from waypost.balance._averages import fmean
 from waypost.balance.endpoint import Endpoint
 
-Key = str | bytes | int
+AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
 _BOUND: Final = 1.15
@@ -52,7 +52,7 @@ _COLUMNS: Final = 1024
 _LEVELS: Final = bytes(range(256))
 
 
-def digest_of(key: Key) -> bytes:
+def digest_of(key: AffinityKey) -> bytes:
     """Hash a key to a short value that is the same in every process."""
     data = key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")
     return blake2b(data, digest_size=16).digest()

@@ -9,6 +9,7 @@ from typing import Final
 
 from waypost.balance.affinity import Affinity
 from waypost.balance.endpoint import Endpoint
+from waypost.balance.least_response_time import LeastResponseTime
 from waypost.balance.policy import Policy, Rng
 from waypost.balance.shares import assign_shares
 from waypost.model import InstanceId
@@ -56,6 +57,8 @@ class Group:
         """Pick the instance for a first attempt."""
         if digest is None or self.affinity is None:
             return self.policy.pick()
+        if isinstance(self.policy, LeastResponseTime):
+            self.policy.compared = ()  # An earlier comparison must not explain this pick.
         return self.affinity.pick(digest, usual_ns) or self.policy.pick()
 
     def pick_except(

@@ -14,7 +14,7 @@ from typing import Literal, NoReturn
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import RoutingRule
 from waypost.balance import outliers, overload
-from waypost.balance.affinity import Affinity, Key, digest_of
+from waypost.balance.affinity import Affinity, AffinityKey, digest_of
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.group import Group, sample_of
@@ -125,7 +125,8 @@ class Pool:
         validate_policy(policy)
         self._random = random
         self._service = service
-        self._policy_name, self._zone, self._panics = policy, zone, panic
+        self._policy_name: PolicyName = policy
+        self._zone, self._panics = zone, panic
         self._clock = clock
         self._began_ns: int | None = None
         """The time at which the first call ended."""
@@ -148,7 +149,7 @@ class Pool:
         self._latency = Latency(clock)
         self._known: dict[InstanceId, Endpoint] = {}
         self.endpoints: tuple[Endpoint, ...] = ()
-        self.serving = self.endpoints
+        self.serving: tuple[Endpoint, ...] = ()
         self.allows_pinning = False
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
@@ -244,7 +245,7 @@ class Pool:
         self._groups, self.allows_pinning = groups, rule is not None and rule.allows_pinning
         self._shared_ns, self._due_ns = now_ns, min(*dues_ns, self._weights_end_ns)
 
-    def pick(self, key: Key | None = None, version: str = "") -> Endpoint:
+    def pick(self, key: AffinityKey | None = None, version: str = "") -> Endpoint:
         """Pick the instance for a new call.
 
         Args:
@@ -266,7 +267,7 @@ class Pool:
     def pick_except(
         self,
         tried: Collection[InstanceId],
-        key: Key | None = None,
+        key: AffinityKey | None = None,
         version: str = "",
         *,
         avoided: frozenset[InstanceId] = frozenset(),
@@ -316,7 +317,7 @@ class Pool:
         group = self._groups.get(version)
         return group.endpoints if group else ()
 
-    def _digest(self, key: Key | None) -> bytes | None:
+    def _digest(self, key: AffinityKey | None) -> bytes | None:
         if key is None:
             return None
         validate_keyed(self._policy_name)

@@ -33,6 +33,7 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
+from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.tls import declares_tls, with_scheme
@@ -152,6 +153,17 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             or router.may_repeat(request.method, url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
+
+    def headers(self) -> HeaderItems:
+        return self._request.headers.items()
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        url = self._url
+        body: object = self._request.body
+        if isinstance(body, aiohttp.BytesPayload):  # Its ``as_bytes`` is a coroutine.
+            body = body.decode("latin-1").encode("latin-1")
+        method = self._request.method
+        return CallRequest(method, url.raw_path, url.raw_query_string, headers, bytes_of(body))
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:

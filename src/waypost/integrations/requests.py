@@ -115,8 +115,9 @@ class Adapter(HTTPAdapter):
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host_header(host, port, url.scheme))
+        target = f"{url.path}?{url.query}"
         new_call = partial(
-            _RequestsCall, self._router, self._pools, route, request, url.path, options
+            _RequestsCall, self._router, self._pools, route, request, target, options
         )
         try:
             response = run_with_retry(
@@ -184,12 +185,12 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         pools: InstancePools[_InstanceAdapter],
         route: Route,
         request: requests.PreparedRequest,
-        path: str,
+        target: str,
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
         self.needs_tls = (request.url or "").startswith("https:")
-        super().__init__(router, route, request.method or "", path, request.headers, request.body)
+        super().__init__(router, route, request.method or "", target, request.headers, request.body)
 
     def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:
         options: dict[str, Any] = {

@@ -4,6 +4,7 @@ Invariants:
 
 - A call that is not idempotent is retried only if nothing was sent.
 - Every attempt that is started is also ended. It lasts until its response body ends.
+- Every attempt of a pinned call goes to the version that it is pinned to.
 - The call returns the response of one of its attempts, or raises the client library's error.
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
@@ -18,7 +19,8 @@ from time import monotonic, monotonic_ns
 from typing import Final, Generic, TypeVar
 
 from waypost._client.service import StartedCall
-from waypost.balance import Endpoint, Outcome
+from waypost._protocol.routing import PIN_HEADER
+from waypost.balance import AffinityKey, Endpoint, Outcome
 from waypost.balance.outcome import outcome_of_status
 from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
@@ -31,6 +33,7 @@ from waypost.integrations._outbound.call_report import (
     observers,
     publish,
 )
+from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 
@@ -68,6 +71,9 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
+    key: AffinityKey | None = None
+    version = ""
+    """The version that the call is pinned to, or ""."""
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
     _last_response: _R | Exception | None = None
@@ -91,11 +97,14 @@ class BalancedCall(ABC, Generic[_R]):
         self._began_s = now_s = monotonic()
         self.ends_s = self._first_limit_s = inf
         self.is_read = is_read
+        pool = route.service.pool
+        if pool.allows_pinning or router.key is not None:
+            self._read_request()
         self.may_hedge: bool = (
             is_idempotent
             and router.max_attempts > 1
             and router.hedge_s != inf
-            and len(route.service.pool.endpoints) > 1
+            and len(pool.reachable(self.version) if self.version else pool.serving) > 1
         )
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
@@ -111,6 +120,23 @@ class BalancedCall(ABC, Generic[_R]):
         if observers or collected.get() or log.isEnabledFor(DEBUG):
             self._report = CallReport(route.service.name)
             self._attempt_reports: dict[StartedCall, AttemptReport] = {}
+
+    def _read_request(self) -> None:
+        """Find the version that the call is pinned to, and its affinity key."""
+        pool, key = self.route.service.pool, self.router.key
+        headers = {text_of(name).lower(): text_of(value) for name, value in self.headers()}
+        if pool.allows_pinning:
+            self.version = headers.get(PIN_HEADER, "").strip()
+        if key is not None:
+            self.key = headers.get(key) if isinstance(key, str) else key(self.describe(headers))
+
+    @abstractmethod
+    def headers(self) -> HeaderItems:
+        """Return the request's headers or metadata."""
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        """Return the request for the balancer's key function."""
+        raise NotImplementedError
 
     @abstractmethod
     def classify(self, error: Exception) -> Outcome:
@@ -142,9 +168,11 @@ class BalancedCall(ABC, Generic[_R]):
     def first(self) -> Endpoint:
         service = self.route.service
         try:
-            if self.needs_tls and (endpoint := self.route.tls_picker.pick(service.pool, ())):
-                return endpoint
-            return service.pool.pick_now()
+            if self.needs_tls and (avoided := self.route.tls_picker.avoided(service.pool)):
+                return service.pool.pick_except((), self.key, self.version, avoided=avoided)
+            if self.key is None and not self.version:
+                return service.pool.pick_now()
+            return service.pool.pick(self.key, self.version)
         except NoInstance as none:
             error = none if service.is_ready else self.route.error or none
             if self._report is not None:
@@ -157,12 +185,15 @@ class BalancedCall(ABC, Generic[_R]):
 
     @property
     def has_others(self) -> bool:
-        return len(self.route.service.pool.endpoints) > len(self.tried)
+        pool = self.route.service.pool
+        return len(pool.reachable(self.version) if self.version else pool.serving) > len(self.tried)
 
     @property
     def connect_s(self) -> float:
         """The time limit for the current attempt's connection. The last instance has no limit."""
-        return CONNECT_S if len(self.route.service.pool.endpoints) > len(self.tried) else inf
+        pool = self.route.service.pool  # This is an inlined ``has_others``.
+        reachable = pool.reachable(self.version) if self.version else pool.serving
+        return CONNECT_S if len(reachable) > len(self.tried) else inf
 
     def limit_s(self) -> float:
         """Return the time limit of the next attempt, or infinity to use the library's timeouts."""
@@ -323,10 +354,9 @@ class BalancedCall(ABC, Generic[_R]):
 
     def _untried(self) -> Endpoint | None:
         pool = self.route.service.pool
-        if self.needs_tls and (endpoint := self.route.tls_picker.pick(pool, self.tried)):
-            return endpoint
+        avoided = self.route.tls_picker.avoided(pool) if self.needs_tls else frozenset[str]()
         try:
-            return pool.pick_except(self.tried)
+            return pool.pick_except(self.tried, self.key, self.version, avoided=avoided)
         except NoInstance:
             return None
 

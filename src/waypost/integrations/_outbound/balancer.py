@@ -15,8 +15,9 @@ from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
 from waypost.balance import DEFAULT_POLICY, PolicyName
-from waypost.balance.pool import validate_policy
+from waypost.balance.pool import validate_keyed, validate_policy
 from waypost.errors import Invalid
+from waypost.integrations._outbound.call_request import KeyFunction
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import ServiceNames
 
@@ -37,6 +38,7 @@ class Balancer:
         registry: str | Registry | BlockingRegistry | None = None,
         *,
         policy: PolicyName = DEFAULT_POLICY,
+        key: str | KeyFunction | None = None,
         max_attempts: int = 3,
         attempt_timeout: float | None = None,
         deadline: float | None = None,
@@ -54,8 +56,11 @@ class Balancer:
         Args:
             registry: A client, or the address or connection string of a registry. Defaults to
                 ``$WAYPOST``.
-            policy: The load-balancing policy: "least_response_time" (the default), "random",
-                "round_robin" or "weighted".
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin" or "weighted".
+            key: The source of each call's key for the "affinity" policy. It is the name of a header
+                or of gRPC metadata, or a function that takes a ``CallRequest`` and returns a
+                string, bytes, an integer or None. Calls without a key are balanced normally.
             max_attempts: The maximum number of times that a request is sent. Attempts that fail to
                 connect do not count.
             attempt_timeout: How long each attempt waits for its response to start, in seconds. By
@@ -78,10 +83,11 @@ class Balancer:
             meta: Only call instances whose metadata contains all of these pairs.
 
         Raises:
-            Invalid: The policy is unknown, a number is not positive, or a single string was passed
-                instead of a list.
+            Invalid: The policy is unknown, only one of ``key`` and the "affinity" policy was
+                passed, a number is not positive, or a single string was passed instead of a list.
         """
         validate_policy(policy)
+        _validate_key(policy, key)
         numbers = {
             "max_attempts": max_attempts,
             "attempt_timeout": attempt_timeout,
@@ -103,6 +109,7 @@ class Balancer:
                 )
         self._router = CallRouter(
             registry,
+            key=key.lower() if isinstance(key, str) else key,
             max_attempts=max_attempts,
             attempt_timeout_s=attempt_timeout,
             deadline_s=deadline,
@@ -117,6 +124,17 @@ class Balancer:
                 "version": version,
                 "meta": meta,
             },
+        )
+
+
+def _validate_key(policy: PolicyName, key: object) -> None:
+    if key is not None:
+        validate_keyed(policy)
+    if policy == "affinity" and not (callable(key) or (key and isinstance(key, str))):
+        raise Invalid(
+            f"The affinity policy needs a header name or a function as its key, not {key!r}. Pass "
+            "one, as in key='x-user-id'.",
+            field="key",
         )
 
 
@@ -139,6 +157,7 @@ class CallRouter(ServiceNames):
         self,
         registry: str | Registry | BlockingRegistry | None,
         *,
+        key: str | KeyFunction | None,
         max_attempts: int,
         attempt_timeout_s: float | None,
         deadline_s: float | None,
@@ -149,6 +168,7 @@ class CallRouter(ServiceNames):
     ) -> None:
         """Store the settings. ``view`` holds the keyword arguments for ``ClientCore.service``."""
         super().__init__(services)
+        self.key = key
         self.max_attempts, self.hedge_s = max_attempts, hedge_s
         self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
         self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match

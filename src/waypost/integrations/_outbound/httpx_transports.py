@@ -25,6 +25,7 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
+from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
 from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_connections import InstanceTransport, lookup_limit_s
 from waypost.integrations._outbound.instance_pools import InstancePools
@@ -246,6 +247,16 @@ class _HttpxCall(BalancedCall[Any]):
             or router.may_repeat(method, request.url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+
+    def headers(self) -> HeaderItems:
+        return cast("HeaderItems", self.request.headers.raw)
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        request = self.request
+        path, _, query = request.url.raw_path.decode().partition("?")
+        is_whole = isinstance(request.stream, self.library.ByteStream)
+        body = b"".join(request.stream) if is_whole else None
+        return CallRequest(request.method, path, query, headers, body)
 
     def classify(self, error: Exception) -> Outcome:
         with suppress(AttributeError, RuntimeError):  # A transport's own errors have no request.

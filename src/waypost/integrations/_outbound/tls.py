@@ -4,14 +4,12 @@ An attempt uses TLS if the URL requires it or the instance declares it. The cert
 verified for the host in the URL, with the caller's own settings.
 """
 
-from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
 from waypost.balance import Endpoint
 from waypost.balance.pool import Pool
-from waypost.errors import NoInstance
 from waypost.model import Instance
 
 TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
@@ -33,14 +31,14 @@ def declares_tls(instance: Instance) -> bool:
 
 
 class TlsPicker:
-    """Picks instances for the calls that require TLS while a service is moving to TLS."""
+    """Steers the calls that require TLS while a service is moving to TLS."""
 
     def __init__(self) -> None:
         self._cached: tuple[tuple[Endpoint, ...], frozenset[str]] = (), frozenset()
         """The pool's endpoints, and the ids of those that do not declare TLS."""
 
-    def pick(self, pool: Pool, tried: Collection[str]) -> Endpoint | None:
-        """Pick an untried instance that declares TLS, or return None if any instance will do.
+    def avoided(self, pool: Pool) -> frozenset[str]:
+        """Return the ids of the instances that do not declare TLS, unless no instance does.
 
         An instance that declares nothing may still accept TLS, so it remains a last resort.
         """
@@ -49,10 +47,7 @@ class TlsPicker:
             endpoints = pool.endpoints
             undeclared = frozenset(each.id for each in endpoints if not declares_tls(each.instance))
             self._cached = endpoints, undeclared
-        if 0 < len(undeclared) < len(endpoints):
-            with suppress(NoInstance):
-                return pool.pick_except(undeclared.union(tried))
-        return None
+        return undeclared if len(undeclared) < len(endpoints) else frozenset()
 
 
 def with_scheme(location: str, host: str, scheme: str) -> str:

@@ -1,6 +1,6 @@
 """Load-balancing code that the urllib3 and requests integrations share."""
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
 
@@ -10,6 +10,7 @@ from waypost.balance import Outcome
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
+from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
@@ -25,7 +26,7 @@ class Urllib3Call(SyncCall[_R]):
         route: Route,
         method: str,
         target: str,
-        headers: Collection[str],
+        headers: Mapping[str, Any],
         body: object,
     ) -> None:
         # A generator or file body can only be read once, so a retry would silently send an empty
@@ -33,7 +34,16 @@ class Urllib3Call(SyncCall[_R]):
         is_idempotent = isinstance(body, bytes | str | None) and router.may_repeat(
             method, target, headers
         )
+        self._parts = method, target, headers, body
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+
+    def headers(self) -> HeaderItems:
+        return self._parts[2].items()
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        method, target, _, body = self._parts
+        path, _, query = target.partition("?")
+        return CallRequest(method, path, query, headers, bytes_of(body))
 
     def raw(self, response: _R) -> Any:
         """Return the urllib3 response behind the library's response."""

@@ -17,6 +17,7 @@ from waypost.balance import Endpoint, Outcome
 from waypost.balance.outcome import outcome_of_grpc_code
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
+from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import SUFFIX
@@ -150,7 +151,7 @@ class NamedMethod:
         codecs: tuple[Any, ...],
         more: dict[str, Any],
     ) -> None:
-        self.channel, self.kind = channel, kind
+        self.channel, self.kind, self.path = channel, kind, path
         level = _declared_idempotency(path) if kind == "unary_unary" else None
         self.is_read = level == _NO_SIDE_EFFECTS
         self.is_idempotent = level is not None and bool(level or channel.router.is_idempotent(path))
@@ -209,6 +210,13 @@ class GrpcCall(BalancedCall[Any]):
         if method.kind != "unary_unary":  # Apply only the caller's own timeout to streams.
             self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
 
+    def headers(self) -> HeaderItems:
+        return self.options.get("metadata") or ()
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        message = self.request if self.method.kind.startswith("unary") else None
+        return CallRequest("POST", self.method.path, "", headers, message)
+
     @property
     def left_s(self) -> float | None:
         return None if self.ends_s == inf else max(0, self.ends_s - monotonic())
@@ -218,7 +226,7 @@ class GrpcCall(BalancedCall[Any]):
         if not self.options.get("wait_for_ready") or self.method.channel.is_closed:
             return False
         self.route.service.idle_s = 0.0
-        return not self.route.service.pool.endpoints and self.left_s != 0
+        return not self.route.service.pool.reachable(self.version) and self.left_s != 0
 
     @property
     def code_of_none(self) -> StatusCode:

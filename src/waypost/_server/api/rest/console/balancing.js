@@ -125,6 +125,8 @@ function reason({ policy, chosen, compared }, expected) {
     return t(`The consumer uses round robin, and ${won} was next.`, `它轮流使用各实例，这次轮到 ${won}。`);
   if (policy === "weighted")
     return t(`The consumer uses weighted round robin, and ${won} was next.`, `它按权重轮流使用各实例，这次轮到 ${won}。`);
+  if (policy === "affinity" && !compared.length)
+    return t(`The consumer uses affinity, and the call's key led to ${won}.`, `它按键选择实例，这次调用的键对应 ${won}。`);
   if (!other)
     return t(
       `The consumer picked ${won} at random, without comparing it to another instance.`,

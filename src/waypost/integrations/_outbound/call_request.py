@@ -1,0 +1,42 @@
+"""A view of a request that is the same for every client library, to compute an affinity key."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from waypost.balance import AffinityKey
+
+
+class CallRequest(msgspec.Struct, frozen=True):
+    """A request to a service, as the ``key`` function of a ``Balancer`` receives it.
+
+    Attributes:
+        method: The HTTP method. It is "POST" for gRPC.
+        path: The path without the query, such as "/carts/7" or "/shop.Orders/Get".
+        query: The query without the question mark, or "".
+        headers: The headers or the gRPC metadata, with lowercase names.
+        body: The body as bytes, or the gRPC request message. It is None for a streamed body.
+    """
+
+    method: str
+    path: str
+    query: str
+    headers: Mapping[str, str]
+    body: Any
+
+
+KeyFunction = Callable[[CallRequest], AffinityKey | None]
+HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
+
+
+def text_of(value: object) -> str:
+    """Convert a header's name or value, which a library may accept as bytes or as a number."""
+    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
+
+
+def bytes_of(body: object) -> bytes | None:
+    """Return the bytes of an HTTP body, or None if reading the body would consume it."""
+    if isinstance(body, str):
+        return body.encode()
+    return bytes(body or b"") if isinstance(body, bytes | bytearray | None) else None
