@@ -68,7 +68,8 @@ class Replicas:
             raise EOFError
         if fault.startswith(("events", "chunks")):
             kind = b"text/event-stream" if fault.startswith("events") else b"text/plain"
-            writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: %s\r\n" % kind)
+            line = b"503 Unavailable" if fault.endswith("503") else b"200 OK"
+            writer.write(b"HTTP/1.1 %s\r\nContent-Type: %s\r\n" % (line, kind))
             writer.write(b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
             if fault.endswith("then closes"):
                 await asyncio.sleep(0.02)

@@ -57,6 +57,13 @@ async def test_one_lost_post_stops_reuse_after_chunked_responses(name: str) -> N
 
 
 @each_caller
+async def test_chunked_error_response_is_retried(name: str) -> None:
+    """httpx 0.28 only closes a response whose stream has one of its own stream types."""
+    async with replicas("chunks 503") as servers, caller(name, servers.balancer()) as call:
+        assert "get /" in (await call("GET", URL)).text
+
+
+@each_caller
 async def test_connection_is_reused_if_the_server_keeps_it_after_streams(name: str) -> None:
     async with (
         replicas(*["events"] * 5, count=1) as servers,

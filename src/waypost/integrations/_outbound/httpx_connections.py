@@ -5,7 +5,7 @@ import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from time import monotonic
 from typing import Any, Final
@@ -26,11 +26,17 @@ httpx does not report which connection failed. After this time, it would have no
 """
 
 
+@cache
+def as_stream_of(module: Any, wrapper: type) -> Any:
+    """Return a subclass of a stream wrapper that the library accepts as a response's stream."""
+    return type(wrapper.__name__, (wrapper, module.SyncByteStream, module.AsyncByteStream), {})
+
+
 class InstanceTransport:
     """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance."""
 
     def __init__(self, module: Any, transport: Any, instance: Instance) -> None:
-        self._transport = transport
+        self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.reuse = reuse_of(instance.host, instance.port)
         self.chunks_ended_s = -_FOLLOWS_S
@@ -74,7 +80,7 @@ class InstanceTransport:
     def watch(self, response: Any) -> None:
         """Check the connection of a chunked response when its body ends."""
         if "transfer-encoding" in response.headers:  # HTTP/2 does not have this header.
-            response.stream = _ChunkedBody(self, response)
+            response.stream = self._chunked_class(self, response)
 
     def _note_lost(self, began_s: float) -> None:
         if began_s - self.chunks_ended_s < _FOLLOWS_S:

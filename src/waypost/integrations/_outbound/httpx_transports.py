@@ -27,7 +27,11 @@ from waypost.integrations._outbound.balancer import (
 )
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
 from waypost.integrations._outbound.deferred_context import DeferredContext
-from waypost.integrations._outbound.httpx_connections import InstanceTransport, lookup_limit_s
+from waypost.integrations._outbound.httpx_connections import (
+    InstanceTransport,
+    as_stream_of,
+    lookup_limit_s,
+)
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
@@ -120,8 +124,7 @@ class HttpxLibrary:
     def __init__(self, module: Any) -> None:
         self.module = module
         self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
-        streams = module.SyncByteStream, module.AsyncByteStream
-        self.body_class: Any = type("Body", (_FollowedStream, *streams), {})
+        self.body_class: Any = as_stream_of(module, _FollowedStream)
 
 
 class TransportState(msgspec.Struct, frozen=True):
