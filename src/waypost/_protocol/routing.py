@@ -21,6 +21,7 @@ _SUM_TOLERANCE: Final = 0.011
 """How far the sum of the shares may be from 100, so that three shares of 33.33 are valid."""
 
 RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted"]
+ACTIVE_STATES: Final = ("running", "paused")
 
 
 class Rollout(msgspec.Struct, frozen=True):
@@ -29,7 +30,7 @@ class Rollout(msgspec.Struct, frozen=True):
     version: str
     """The version that is being rolled out."""
     baseline: dict[str, float]
-    """The shares before the rollout, in percent. A rollback restores them."""
+    """The shares of the old versions among themselves, in percent. A rollback restores them."""
     steps: tuple[float, ...]
     """The increasing shares of the new version, in percent."""
     hold_ms: int
@@ -45,11 +46,13 @@ class Rollout(msgspec.Struct, frozen=True):
     """The identities whose reports an operator has excluded by resuming the rollout."""
     disputed_by: str = ""
     """The identity whose unconfirmed reports have paused the rollout, if any."""
+    started_ms: int = 0
+    """The cluster time at which the rollout started, which distinguishes it from later ones."""
 
     @property
     def is_active(self) -> bool:
         """Whether the rollout has not ended, so that the versions are still being compared."""
-        return self.state in ("running", "paused")
+        return self.state in ACTIVE_STATES
 
 
 class RoutingRule(msgspec.Struct, frozen=True):

@@ -1,0 +1,209 @@
+"""A sequential test of whether a new version fails more often, or is slower, than the old one.
+
+The test looks at each bad call, which is a failed or a slow one, and checks which version served
+it. If the new version is no worse than allowed, the chance that it served the call follows from
+the numbers of calls in the same period. An outage that hits both versions therefore gives no
+evidence. The evidence is a mixture of likelihood ratios, which may be read at any time without
+raising the rate of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Valid Inference
+for Multinomial Count Data, NeurIPS 2022).
+
+Each identity has its own evidence. Consumers with different workloads are thus never compared with
+each other, and one consumer's reports can be checked against those of the others.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from math import exp, log, log1p
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._protocol.traffic import REPORT_S, Counts, bucket_of, upper_bound_s
+
+ERROR_FACTOR: Final = 1.25
+"""The factor by which the new version's error rate may exceed the old version's."""
+ERROR_RATE_MIN: Final = 0.001
+"""An error rate that is added to the old version's, so that a few rare errors never matter."""
+SLOW_SHARE: Final = 0.1
+"""The share of the old version's calls that count as slow. A higher percentile needs more calls."""
+SLOWER_S_MIN: Final = 0.002
+"""The smallest increase in latency that matters. A new connection alone can cost this much."""
+_TIMES_WORSE: Final = (2, 8, 32)
+"""The alternatives that are tested. Small ones find mild faults, and large ones react quickly."""
+_PROOF: Final = log(100)
+"""The evidence that proves a fault.
+
+A version at the tolerated limit reaches it with a chance of about 1%. An equally good version is
+well inside that limit, and reaches it far less often.
+"""
+_SUPPORT: Final = log(5)
+"""The evidence with which other consumers confirm a proof, or which delays the next step."""
+_FLOOR: Final = -5.0
+"""The lowest evidence of one identity.
+
+With a floor, neither a good start nor one consumer's reports can hide a later fault for long.
+"""
+_GAIN_MAX: Final = 4.5
+"""The most evidence that one identity can add per report interval.
+
+The calls that one pause or reset affects are not independent, so a proof needs two intervals.
+"""
+IDENTITIES_MAX: Final = 256
+"""The number of identities with their own evidence. Any others share one, which bounds the work."""
+
+Signal = Literal["errors", "latency"]
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """Proof that the new version is worse."""
+
+    signal: Signal
+    only_identity: str | None
+    """The identity that the proof depends on, or None if several identities support it."""
+
+
+class _Evidence:
+    """The logarithms of the likelihood ratios for one signal, one per alternative."""
+
+    __slots__ = ("_ceilings", "logs")
+
+    def __init__(self) -> None:
+        self.logs = [0.0] * len(_TIMES_WORSE)
+        self.begin_interval()
+
+    def begin_interval(self) -> None:
+        self._ceilings = [each + _GAIN_MAX for each in self.logs]
+
+    def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
+        """Add one period's bad calls. ``allowed_odds`` is the tolerated ratio of the two counts."""
+        chance = allowed_odds / (1 + allowed_odds)
+        for at, times in enumerate(_TIMES_WORSE):
+            gain = bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
+            self.logs[at] = min(max(self.logs[at] + gain, _FLOOR), self._ceilings[at])
+
+
+class _Consumer:
+    """The reports of one identity."""
+
+    def __init__(self) -> None:
+        self.evidence: dict[Signal, _Evidence] = {"errors": _Evidence(), "latency": _Evidence()}
+        self.new, self.old = Counts(), Counts()
+        """The calls that have not been compared yet."""
+        self.usual = Counts()
+        """All compared calls to the old version, which define a slow call."""
+        self.calls = 0
+        """The number of calls to either version."""
+        self.compared = 0
+        """The number of calls to the new version that were compared during the current step."""
+
+    def compare(self) -> None:
+        """Turn the pending calls into evidence, as soon as both versions have some."""
+        new, old = self.new, self.old
+        if not (new.requests and old.requests):
+            return
+        self.new, self.old = Counts(), Counts()
+        self.usual.add(old)
+        self.compared += new.requests
+        self.evidence["errors"].add(
+            new.errors,
+            old.errors + ERROR_RATE_MIN * old.requests,
+            ERROR_FACTOR * new.requests / old.requests,
+        )
+        new_count, old_count = _count_above(new, -1), _count_above(old, -1)
+        if new_count and old_count:
+            usual = self.usual.quantile_bucket(1 - SLOW_SHARE) or 0
+            # One more bucket allows the new version to be 26% slower.
+            allowed = max(usual + 1, bucket_of(round((upper_bound_s(usual) + SLOWER_S_MIN) * 1e9)))
+            slow_old = max(_count_above(old, usual), SLOW_SHARE * old_count)
+            self.evidence["latency"].add(
+                _count_above(new, allowed), slow_old, new_count / old_count
+            )
+
+
+class Comparison:
+    """The evidence against a new version, from all consumers."""
+
+    def __init__(self) -> None:
+        self._consumers: dict[str, _Consumer] = {}
+        self._interval = 0
+
+    def add(self, identity: str, new: Counts, old: Counts) -> None:
+        """Add one report's calls to the new and the old version."""
+        if identity not in self._consumers:
+            identity = identity if len(self._consumers) < IDENTITIES_MAX else ""
+            self._consumers.setdefault(identity, _Consumer())
+        consumer = self._consumers[identity]
+        consumer.new.add(new)
+        consumer.old.add(old)
+        consumer.calls += new.requests + old.requests
+
+    def update(self, elapsed_s: float) -> None:
+        """Compare the calls that were added since the last update."""
+        interval, before = int(elapsed_s / REPORT_S), self._interval
+        self._interval = interval
+        for consumer in self._consumers.values():
+            if interval != before:
+                for evidence in consumer.evidence.values():
+                    evidence.begin_interval()
+            consumer.compare()
+
+    def begin_step(self) -> None:
+        """Count the compared calls from zero again. The evidence stays."""
+        for consumer in self._consumers.values():
+            consumer.compared = 0
+
+    def forget(self, identities: Collection[str]) -> None:
+        """Drop the reports of some identities."""
+        for identity in identities:
+            self._consumers.pop(identity, None)
+
+    def compared(self, *, without: str | None = None) -> int:
+        """Return the number of calls to the new version that were compared in this step."""
+        return sum(each.compared for name, each in self._consumers.items() if name != without)
+
+    def calls(self, *, without: str | None = None) -> int:
+        """Return the number of calls to either version since the comparison began."""
+        return sum(each.calls for name, each in self._consumers.items() if name != without)
+
+    def finding(self) -> Finding | None:
+        """Return the strongest proof that the new version is worse, if there is one."""
+        findings = [found for signal in ("errors", "latency") if (found := self._find(signal))]
+        return min(findings, key=lambda each: each.only_identity is not None, default=None)
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether the evidence points to a fault, even if it is not a proof."""
+        return any(self._strength(signal) >= _SUPPORT for signal in ("errors", "latency"))
+
+    def _find(self, signal: Signal) -> Finding | None:
+        own = {name: _mixed(each.evidence[signal].logs) for name, each in self._consumers.items()}
+        # A fault may affect only a few consumers. Testing each of them needs a higher threshold.
+        provers = sum(strength >= _PROOF + log(len(own)) for strength in own.values())
+        if not provers and self._strength(signal) < _PROOF:
+            return None
+        strongest = max(own, key=own.__getitem__)
+        is_confirmed = provers > 1 or self._strength(signal, without=strongest) >= _SUPPORT
+        return Finding(signal, None if is_confirmed else strongest)
+
+    def _strength(self, signal: Signal, *, without: str | None = None) -> float:
+        logs = [
+            each.evidence[signal].logs for name, each in self._consumers.items() if name != without
+        ]
+        return _mixed([sum(some) for some in zip(*logs, strict=True)]) if logs else 0.0
+
+
+def _mixed(logs: Sequence[float]) -> float:
+    """Return the logarithm of the mean of the ratios whose logarithms are given."""
+    highest = max(logs)
+    return highest + log(sum(exp(each - highest) for each in logs) / len(logs))
+
+
+def _count_above(counts: Counts, bucket: int) -> int:
+    return sum(count for each, count in counts.latency.items() if each > bucket)
+
+
+def total_of(counts: Iterable[Counts]) -> Counts:
+    """Return the sum of several counts."""
+    total = Counts()
+    for each in counts:
+        total.add(each)
+    return total
