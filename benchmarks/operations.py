@@ -30,6 +30,7 @@ SERVICE = {"Service": "s0", "ID": "one", "Port": 1, "Address": "127.1.0.1"}
 CHECK = {"Node": "big", "CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "one"}
 INFO = {"app": "S0", "instanceId": "one", "hostName": "h", "ipAddr": "127.1.0.1", "status": "UP"}
 INFO_REST = {"port": {"$": 80, "@enabled": "true"}, "dataCenterInfo": {"name": "MyOwn"}}
+ROLLOUT = "/api/v1/services/ten/rollout"
 ITEM = {"service": "s0", "id": "one"}
 
 OVER_HTTP: dict[str, Any] = {
@@ -49,6 +50,9 @@ OVER_HTTP: dict[str, Any] = {
     f"DELETE {ONE}/maintenance": None,
     f"GET {ONE}/override": None,
     f"DELETE {ONE}/override": None,
+    f"PUT {ROLLOUT}": {"version": "2"},
+    f"GET {ROLLOUT}": None,
+    **{f"POST {ROLLOUT}/{action}": None for action in ("pause", "resume", "abort")},
     "POST /api/v1/keys": {"key": "none", "value": None, "revision": 0},
     f"PUT {ONE}/checks/c": {"kind": "ttl", "ttl": 600},
     f"POST {ONE}/checks/c/report": {"status": "passing"},

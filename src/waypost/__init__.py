@@ -88,6 +88,7 @@ _HOMES = {
     "UnknownInstance": "waypost.errors",
     "UnknownLockSession": "waypost.errors",
     "UnknownNode": "waypost.errors",
+    "UnknownRollout": "waypost.errors",
     "UnknownService": "waypost.errors",
     "UnknownSession": "waypost.errors",
     "WaypostError": "waypost.errors",

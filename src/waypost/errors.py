@@ -7,6 +7,7 @@
     ├── Rejected               The request is valid but was refused. Do not retry.
     │   ├── UnknownService     The service has no registered instances.
     │   ├── UnknownInstance    The service has no instance with this id.
+    │   ├── UnknownRollout     The service has no rollout.
     │   ├── UnknownCheck       The instance or node has no check with this id.
     │   ├── UnknownNode        No node with this name is registered.
     │   ├── UnknownSession     The session has expired.
@@ -54,6 +55,7 @@ __all__ = [
     "UnknownInstance",
     "UnknownLockSession",
     "UnknownNode",
+    "UnknownRollout",
     "UnknownService",
     "UnknownSession",
     "WaypostError",
@@ -124,6 +126,12 @@ class UnknownNode(Rejected):
     """No node with the given name is registered or has health checks."""
 
     code = "unknown-node"
+
+
+class UnknownRollout(Rejected):
+    """The service has no rollout."""
+
+    code = "unknown-rollout"
 
 
 class UnknownSession(Rejected):
@@ -243,6 +251,7 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
         UnknownService,
         UnknownInstance,
         UnknownCheck,
+        UnknownRollout,
         UnknownNode,
         UnknownSession,
         UnknownLockSession,

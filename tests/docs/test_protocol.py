@@ -17,7 +17,7 @@ from tests.server.api.native.test_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.server.api.native.world import opened
 
 from waypost import errors, model
-from waypost._protocol import commands, health_checks, traffic, wire
+from waypost._protocol import commands, health_checks, rollouts, traffic, wire
 from waypost._protocol.frames import encode_frame
 from waypost._server.api.native import connection, handler
 from waypost._server.catalog import deduplication
@@ -27,7 +27,7 @@ from waypost.testing._registry import TemporaryRegistry
 PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 STRUCTS = {
     name: each
-    for module in (wire, traffic, commands, model)
+    for module in (wire, traffic, rollouts, commands, model)
     for name, each in vars(module).items()
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }

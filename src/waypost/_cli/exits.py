@@ -1,12 +1,12 @@
 """The exit codes of the commands, so that scripts do not need to parse messages.
 
     0    Success.
-    1    The service or instance does not exist.
+    1    The service, instance or rollout does not exist.
     2    The service exists but has no usable instance.
     3    The registry is unreachable or unavailable, and no result is cached.
     4    The registry rejected the request, and a retry would fail too.
-    5    The command ran but found a problem, such as an unconfirmed drain, a failed demo or
-         doctor check, or a node that reports an error.
+    5    The command ran but found a problem, such as an unconfirmed drain, a rollback, a
+         failed demo or doctor check, or a node that reports an error.
     64   The command line is invalid.
     65   The data on disk is corrupt or was written by a newer version.
     70   A disk failure or an internal error stopped the node. It recovers on restart.
@@ -29,6 +29,7 @@ from waypost.errors import (
     Unauthenticated,
     Unavailable,
     UnknownInstance,
+    UnknownRollout,
     UnknownService,
     WaypostError,
 )
@@ -52,7 +53,7 @@ PIPE_CLOSED: Final = 141
 def exit_code_of(error: WaypostError) -> int:
     """Return the exit code for an error."""
     match error:
-        case UnknownService() | UnknownInstance():
+        case UnknownService() | UnknownInstance() | UnknownRollout():
             return UNKNOWN
         case NoInstance():
             return NONE_HEALTHY

@@ -37,6 +37,7 @@ COMMANDS: Final = {
     "undrain": "waypost._cli.instance_state:undrain",
     "override": "waypost._cli.override:override",
     "split": "waypost._cli.split:split",
+    "rollout": "waypost._cli.rollout:rollout",
     "status": "waypost._cli.services:status",
     "ui": "waypost._cli.ui:ui",
     "allow": "waypost._cli.allow:allow",

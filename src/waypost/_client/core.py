@@ -28,6 +28,7 @@ from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_
 from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost.balance import PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
@@ -198,6 +199,11 @@ class ClientCore:
         See ``docs/console.md`` for the format.
         """
         return wire.decode_bytes(await self.requests.send(wire.INSPECT, lambda: request))
+
+    @on_client_loop
+    async def rollout(self, request: RolloutRequest) -> RolloutStatus:
+        """Control a service's rollout, and return its status."""
+        return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
 
     async def close(self, drain: float | None = None) -> None:
         """Deregister this client's instances and disconnect.

@@ -16,6 +16,7 @@ from waypost._protocol.commands import ClientCommand, Outcome, ReportCheck
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import Build
 from waypost.model import (
@@ -100,6 +101,11 @@ TRAFFIC: Final = 30
 """The frame kind with which a consumer reports its attempts, if ``Welcome.traffic_ms`` is set.
 
 The body is a ``TrafficReport`` (see ``traffic``), and the response is a ``PACE`` frame.
+"""
+ROLLOUT: Final = 31
+"""The frame kind that controls a rollout. The body is ``RolloutRequest``.
+
+The response is a ``PIECE`` frame with the ``RolloutStatus``.
 """
 
 # Frames sent by either side
@@ -818,6 +824,8 @@ decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
+decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
+decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
 decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
 decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode

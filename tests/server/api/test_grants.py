@@ -16,6 +16,7 @@ from tests.server.api.mounted import Mounted
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.consul.routes import ROUTES
 from waypost._server.api.eureka.app import EurekaApi
@@ -41,6 +42,7 @@ class Attempt(msgspec.Struct, frozen=True):
 
 ONE = "/api/v1/services/orders/instances/o-1"
 SPLIT = "/api/v1/services/orders/split"
+ROLLOUT = "/api/v1/services/orders/rollout"
 HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/services": [Attempt("list", "/api/v1/services")],
     "GET /api/v1/services/{service}": [
@@ -91,6 +93,14 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/services/{service}/split": [Attempt("see", SPLIT)],
     "PUT /api/v1/services/{service}/split": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
     "DELETE /api/v1/services/{service}/split": [Attempt("change", SPLIT)],
+    "GET /api/v1/services/{service}/rollout": [Attempt("see", ROLLOUT)],
+    "PUT /api/v1/services/{service}/rollout": [Attempt("change", ROLLOUT, {"version": "2"})],
+    **{
+        f"POST /api/v1/services/{{service}}/rollout/{action}": [
+            Attempt("change", f"{ROLLOUT}/{action}")
+        ]
+        for action in ("pause", "resume", "abort")
+    },
     "GET /api/v1/history": [
         Attempt("list", "/api/v1/history"),
         Attempt("see", "/api/v1/history?service=Orders"),
@@ -325,7 +335,8 @@ class Stage:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await registry.put_node(NodeEntry("machine", "127.1.0.1"))
-        await registry.routing.set_split("orders", {"": 100})
+        ended = Rollout("2", {"": 100}, (1,), 0, state="aborted")
+        await registry.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
         self.act_for("orders")
         url = f"http://{self.there.server.http_address}/healthz?{SECRET}"
         checks = (
@@ -429,6 +440,8 @@ async def test_registered_service_named_consul_needs_a_grant(server: Mounted) ->
 async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> list[str]:
     """What is wrong with the answers to one request."""
     found: list[str] = []
+    if attempt.path.startswith(f"{ROLLOUT}/"):
+        await stage.request("ann", "PUT", ROLLOUT, Attempt("change", ROLLOUT, {"version": "2"}))
     url, before = below + attempt.path, stage.state()
     for name in ("pay", "bob"):
         status, text = await stage.request(name, method, url, attempt)

@@ -138,7 +138,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.SIGHTINGS: set(),
     # What these tell is filtered, is the connection's own, or is asked for command by command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
-    **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH)},
+    **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},
     **{
         kind: {ANYTHING}
         for kind in (wire.INSPECT, wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)

@@ -133,6 +133,12 @@ _REST = {
     "POST /api/v1/keys": _bodies({"key": f"odd/{TEXT}", "value": HUGE, "revision": 0}),
     "GET /api/v1/services/{service}": _queries(_MANY_TAGS, "health=any", service="orders"),
     "GET /api/v1/watch": _queries("since=1", f"since={HIGHEST}&service=orders"),
+    "PUT /api/v1/services/{service}/rollout": _bodies({"version": TEXT, "steps": [5e-324]}),
+    "GET /api/v1/services/{service}/rollout": _PLAIN,
+    **{
+        f"POST /api/v1/services/{{service}}/rollout/{action}": _PLAIN
+        for action in ("pause", "resume", "abort")
+    },
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
     **_cases(
         *(f"GET {_ONE}/checks", f"GET {_ONE}/checks/{{check}}", "GET /console/{file}"),
@@ -399,6 +405,11 @@ NATIVE: dict[int, list[object]] = {
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
         for what in ("history", "at", "overview", "services", "keys", "overrides", "splits")
+    ],
+    wire.ROLLOUT: [
+        (service, action, TEXT, (5e-324, 100))
+        for service in ("orders", "odd")
+        for action in ("start", "pause", "abort", "status")
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],

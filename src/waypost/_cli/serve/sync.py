@@ -120,8 +120,7 @@ class OwnedSync:
         when the cluster secret is rotated.
         """
         node = self._node
-        is_on_etcd = node.engine.status.role == "member"
-        if not (node.is_expirer if is_on_etcd else node.leader == node.name):
+        if not node.is_coordinator:
             return ""
         connection_string = self._operator.connection_string(os.getuid())
         return (

@@ -383,6 +383,7 @@ def _may_run_agent(grants: Grants, node: NodeName) -> bool:
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     # These requests are always allowed, because each command in them is authorized separately.
     wire.WRITE: _always,
+    wire.ROLLOUT: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
     # These requests need no grant, because they only concern the connection and its open watches.

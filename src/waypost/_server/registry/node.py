@@ -493,6 +493,14 @@ class Node:
         return self.name if status.role == "member" else status.leader
 
     @property
+    def is_coordinator(self) -> bool:
+        """Whether this node does the work that only one node may do.
+
+        That node is the leader, or the elected expirer on the etcd engine.
+        """
+        return self.is_expirer if self.engine.status.role == "member" else self.leader == self.name
+
+    @property
     def engine(self) -> Engine:
         """The node's log engine. Raises ``ReadOnly`` if the node has not started yet."""
         if self._engine is None:

@@ -30,6 +30,8 @@ BOOTSTRAP_RESPONSE: Final = 67
 INVITED: Final = 68
 ADMITTED: Final = 69
 CLAIM: Final = 70
+TRAFFIC: Final = 71
+"""The request with which a diskless node relays traffic reports, on a client connection."""
 
 # Frames between members
 PEER_PING: Final = 72

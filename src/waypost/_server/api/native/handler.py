@@ -409,7 +409,6 @@ class RequestHandler:
             self._principal.require_request(kind, what, service)
 
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
-        send = self._connection.send
         if kind not in _PER_SERVICE_REQUESTS:
             self._require(kind, _ADMIN_ACTIONS.get(kind, "send this request"))
         match kind:
@@ -444,14 +443,26 @@ class RequestHandler:
             case wire.INSPECT:
                 inspect = _bounded(wire.decode_inspect(body))
                 self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
+            case wire.ROLLOUT:
+                rollout, rollouts = _bounded(wire.decode_rollout(body)), self._registry.rollouts
+                self._respond_later(frame_id, wire.PIECE, lambda: rollouts.handle(rollout))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.TRAFFIC:
                 self._traffic(frame_id, body)
             case wire.AGENT_REPORT | wire.AGENT_DNS:
                 self._for_agent(kind, frame_id, body)
+            case _:
+                self._request_about_cluster(kind, frame_id, body)
+
+    def _request_about_cluster(self, kind: int, frame_id: int, body: bytes) -> None:
+        send = self._connection.send
+        match kind:
             case wire.CLUSTER:
                 self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
+            case peer_frames.TRAFFIC if self._node.peers is None:
+                take = partial(self._node.traffic.take_from_client, body)
+                self._respond_later(frame_id, wire.PIECE, take, len(body))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.BACKUP:

@@ -8,10 +8,11 @@ from typing import Final
 from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
+from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers, splits
+from waypost._server.api.rest import handlers, rollouts, splits
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     Alive,
@@ -47,6 +48,7 @@ SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
 _SPLIT: Final = f"{SERVICES_PATH}/{{service}}/split"
 _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
+_ROLLOUT: Final = f"{SERVICES_PATH}/{{service}}/rollout"
 _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
@@ -234,6 +236,31 @@ _CONSOLE_OPERATIONS: Final = (
         handler=console.drop_override,
         summary="Remove an operator's values for an instance",
         responses={200: Done},
+    ),
+)
+_ROLLOUT_OPERATIONS: Final = (
+    _read(_ROLLOUT, rollouts.get_rollout, "Get the latest rollout of a service", RolloutStatus),
+    Operation(
+        method="PUT",
+        path=_ROLLOUT,
+        handler=rollouts.start_rollout,
+        summary="Start a rollout",
+        body=rollouts.RolloutBody,
+        responses={200: RolloutStatus},
+    ),
+    *(
+        Operation(
+            method="POST",
+            path=f"{_ROLLOUT}/{action}",
+            handler=handler,
+            summary=f"{action.capitalize()} a rollout",
+            responses={200: RolloutStatus},
+        )
+        for action, handler in (
+            ("pause", rollouts.pause_rollout),
+            ("resume", rollouts.resume_rollout),
+            ("abort", rollouts.abort_rollout),
+        )
     ),
 )
 OPERATIONS: Final = (
@@ -451,5 +478,6 @@ OPERATIONS: Final = (
         summary="Get the OpenAPI document",
         responses={200: "application/json"},
     ),
+    *_ROLLOUT_OPERATIONS,
     *_CONSOLE_OPERATIONS,
 )

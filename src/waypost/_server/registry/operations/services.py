@@ -67,6 +67,7 @@ from waypost._server.registry.operations.incarnations import (
 from waypost._server.registry.operations.keys import KeyOperations
 from waypost._server.registry.operations.overrides import OverrideOperations
 from waypost._server.registry.operations.reachability import Reachability
+from waypost._server.registry.operations.rollouts import RolloutOperations
 from waypost._server.registry.operations.routing import RoutingOperations
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
@@ -138,6 +139,7 @@ class NodeRegistry:
         self.agents = AgentOperations(node, checks, self.write, partial(write_for, node, None))
         self.overrides = OverrideOperations(node, self.write, self.withdraw, self._visible)
         self.routing = RoutingOperations(node, self.write, self._visible)
+        self.rollouts = RolloutOperations(node, self.routing)
         self.keys = KeyOperations(node, self.write, self._visible)
         self.diagnostics = Diagnostics(node, self._visible)
 

@@ -1,0 +1,45 @@
+"""Handlers for the rollout of a service."""
+
+from typing import Annotated
+
+import msgspec
+
+from waypost._protocol.rollouts import HOLD_MS_DEFAULT, STEPS_DEFAULT, RolloutRequest
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.handlers import json_response
+from waypost._server.registry.operations.rollouts import HOLD_MS_MAX
+
+
+class RolloutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The new version, its increasing shares in percent, and the duration of each step."""
+
+    version: Annotated[str, msgspec.Meta(min_length=1)]
+    steps: tuple[float, ...] = STEPS_DEFAULT
+    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=HOLD_MS_MAX)] = HOLD_MS_DEFAULT
+
+
+async def get_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await _respond(call, RolloutRequest(call.service, "status"))
+
+
+async def start_rollout(call: Call, body: RolloutBody) -> Response:
+    return await _respond(
+        call, RolloutRequest(call.service, "start", body.version, body.steps, body.hold_ms)
+    )
+
+
+async def pause_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await _respond(call, RolloutRequest(call.service, "pause"))
+
+
+async def resume_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await _respond(call, RolloutRequest(call.service, "resume"))
+
+
+async def abort_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await _respond(call, RolloutRequest(call.service, "abort"))
+
+
+async def _respond(call: Call, request: RolloutRequest) -> Response:
+    return json_response(await call.registry.rollouts.handle(request))
