@@ -1,0 +1,181 @@
+"""Roll out bad and good versions on three secured nodes, with real providers and consumers.
+
+    python -m tests.system.processes.rollouts ENGINE DIRECTORY
+
+The nodes, the providers and the consumers run on different machines. Each of the three consumers
+has its own identity, starts at another node, and retries as usual.
+"""
+
+import asyncio
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import uvicorn
+
+import waypost
+from tests.cli.programs import WAYPOST
+from tests.system.procedures.machines import Machines, until
+
+OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"
+PORTS = {OLD: 8014, FAILING: 8015, SLOW: 8016, GOOD: 8017}
+CALLS_PER_S = 200
+ETCD = "http://10.77.0.254:2379"
+
+
+def provide(version: str) -> None:
+    """Serve one version. The path /count returns the number of other requests."""
+    count = 0
+
+    async def app(scope: Any, _receive: Any, send: Any) -> None:
+        nonlocal count
+        status = 200
+        if scope["path"] != "/count":
+            count += 1
+            await asyncio.sleep(random.lognormvariate(0, 0.5) * (0.1 if version == SLOW else 0.02))
+            status = 500 if random.random() < (0.2 if version == FAILING else 0.005) else 200
+        await send({"type": "http.response.start", "status": status})
+        await send({"type": "http.response.body", "body": b"%d" % count})
+
+    port = PORTS[version]
+    registered = waypost.asgi.registered(app, "orders", version=version, port=port)
+    uvicorn.run(registered, host="0.0.0.0", port=port, lifespan="off", log_level="error")
+
+
+async def consume() -> None:
+    """Make a third of the calls, at a steady rate."""
+    transport, loop = waypost.httpx.AsyncTransport(), asyncio.get_running_loop()
+    async with httpx.AsyncClient(transport=transport) as client, asyncio.TaskGroup() as calls:
+        due_s = loop.time()
+        while True:
+            calls.create_task(client.get("http://orders/", timeout=30))
+            due_s = max(due_s + 3 / CALLS_PER_S, loop.time() - 0.1)
+            await asyncio.sleep(due_s - loop.time())
+
+
+@contextmanager
+def running(*command: str, server: str = "") -> Iterator["subprocess.Popen[str]"]:
+    environment = os.environ | {"WAYPOST": server, "XDG_CACHE_HOME": os.getcwd()}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+class Scenario:
+    def __init__(self, m: Machines, engine: str) -> None:
+        self.m, self.engine = m, engine
+        Path("secret").write_text(m.call("a", "cluster", "secret").out)
+        members = ",".join(f"{name}={m.hosts[name]}:8300" for name in "abc")
+        log = ["--cluster", members]
+        if engine == "etcd":
+            urls = f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}"
+            m.enter_context(running("sh", "-c", 'exec "$@" 2>etcd.log', "-", "etcd", *urls))
+            until(
+                lambda: (
+                    subprocess.run(
+                        ["curl", "-sfo/dev/null", "--noproxy", "*", f"{ETCD}/health"], check=False
+                    ).returncode
+                    == 0
+                )
+            )
+            log = ["--etcd", ETCD]
+        for name in "abc":
+            m.started_with[name] = ["serve", "--name", name, "--secret-file", "secret", *log]
+            m.started_with[name] += ["--host", m.hosts[name]]
+            m.started_with[name] += ["--data-dir", name] if engine == "raft" else []
+        m.start(*"abc")
+        until(lambda: all('"ready"' in m.log(name) for name in "abc"))
+        self.operator = self.allow("abc", "pipeline", "--operate", "orders")
+        provider, program = self.allow("abc", "orders"), (sys.executable, "-m", __spec__.name)
+        for version in PORTS:
+            m.enter_context(running(*m.network.at("d"), *program, version, server=provider))
+        until(lambda: m.call("e", "resolve", "orders", server=provider).out.count('"port"') == 4)
+        assert self.waypost("split", "orders", f"{OLD}=100").code == 0
+        for name in "abc":
+            server = self.allow(name, f"shop-{name}", "--resolve", "orders")
+            m.enter_context(running(*m.network.at("e"), *program, server=server))
+        until(lambda: self.counts()[OLD] > 3 * CALLS_PER_S)
+
+    def allow(self, nodes: str, *arguments: str) -> str:
+        """Create an identity, and return a connection string that names only some nodes."""
+        line = self.m.call("a", "allow", *arguments, "--secret-file", "secret").out.strip()
+        return re.sub("@[^#]*", "@" + ",".join(self.m.hosts[name] for name in nodes), line)
+
+    def waypost(self, *arguments: str) -> Any:
+        return self.m.call("e", *arguments, server=self.operator)
+
+    def counts(self) -> dict[str, int]:
+        with httpx.Client(trust_env=False, timeout=30) as client:
+            return {
+                version: int(client.get(f"http://{self.m.hosts['d']}:{port}/count").text)
+                for version, port in PORTS.items()
+            }
+
+    def roll_back(self, version: str, words: str) -> None:
+        before, began = self.counts(), time.monotonic()
+        plan = "--steps", "1,10,50,100", "--hold", "2m"
+        result = self.waypost("rollout", "orders", "--to", version, *plan)
+        took_s, after = time.monotonic() - began, self.counts()
+        calls = {each: after[each] - before[each] for each in PORTS}
+        share = calls[version] / sum(calls.values())
+        print(
+            f"{version}: {took_s:.0f} s, {share:.1%} of {sum(calls.values())} calls. {result.err}"
+        )
+        assert (result.code, words in result.err) == (5, True), result
+        assert took_s <= 60
+        assert 0 < share <= 0.05
+
+    def complete_despite_leader_loss(self) -> None:
+        plan = "--to", GOOD, "--steps", "20,50,100", "--hold", "4s"
+        command = *self.m.network.at("e"), *WAYPOST, "rollout", "orders", *plan
+        with running(*command, server=self.operator) as pipeline:
+            assert pipeline.stdout is not None
+            assert json.loads(pipeline.stdout.readline())["state"] == "running"
+            self.m.kill(self.coordinator())
+            last = json.loads(pipeline.stdout.readlines()[-1])
+            assert (pipeline.wait(), last["shares"][GOOD]) == (0, 100), last
+        before = self.counts()[GOOD]
+        until(lambda: self.counts()[GOOD] > before + CALLS_PER_S)
+        before = self.counts()
+        until(lambda: self.counts()[GOOD] > before[GOOD] + CALLS_PER_S)
+        assert self.counts()[OLD] == before[OLD]
+
+    def coordinator(self) -> str:
+        if self.engine == "raft":
+            return str(self.waypost("status").json["leader"])
+        command = "etcdctl", "--endpoints", ETCD, "get", "--print-value-only", "/waypost/expirer"
+        return subprocess.check_output(command, env={"PATH": os.defpath})[:1].decode()
+
+
+def main(engine: str, directory: str) -> None:
+    with Machines(Path(directory)) as m:
+        try:
+            scenario = Scenario(m, engine)
+            scenario.roll_back(FAILING, "fails more often")
+            scenario.roll_back(SLOW, "is slower")
+            scenario.complete_despite_leader_loss()
+        except BaseException:
+            for name in m.started_with:
+                print(f"--- {name}", *m.log(name).splitlines()[-15:], sep="\n")
+            raise
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case []:
+            asyncio.run(consume())
+        case [version]:
+            provide(version)
+        case arguments:
+            main(*arguments)

@@ -1,0 +1,14 @@
+from pathlib import Path
+
+import pytest
+
+from tests.system.processes.namespaces import enter
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("engine", ["raft", "etcd"])
+def test_bad_versions_are_rolled_back_and_a_good_one_completes(engine: str, tmp_path: Path) -> None:
+    done = enter("tests.system.processes.rollouts", [engine, str(tmp_path)])
+
+    print(done.stdout)
+    assert done.returncode == 0
