@@ -43,7 +43,7 @@ $(STAMP): $(VENV)/.package
 	$(BIN)/python -m pip install --quiet --group dev
 	@touch $@
 
-demo: $(VENV)/.package  ## Show how a consumer copes when providers and the registry are killed
+demo: $(VENV)/.package  ## Show a consumer surviving crashes, and the rollback of a faulty version
 	$(BIN)/waypost demo
 
 demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures, then open the console

@@ -33,7 +33,7 @@ def wait_for_line(demo: Running, text: str) -> str:
 @pytest.mark.parametrize(
     ("arguments", "measured"),
     [
-        (["demo"], "Instances lost when the registry was killed"),
+        (["demo"], "Time until the faulty version was rolled back"),
         pytest.param(
             ["demo", "cluster"],
             "Write pause when switching from raft to paxos",

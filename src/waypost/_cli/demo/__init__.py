@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 @click.group(invoke_without_command=True, short_help="Run a failover demo with live traffic.")
 @click.pass_context
 def demo(context: click.Context) -> int:
-    """Kill a provider and the registry while a consumer keeps making calls.
+    """Kill a provider and the registry, and roll out a faulty version, all under load.
 
-    The demo takes about 20 seconds. It uses free ports and a temporary directory, and cleans up
+    The demo takes about 30 seconds. It uses free ports and a temporary directory, and cleans up
     when it exits.
 
     \b

@@ -1,14 +1,15 @@
 """The demo provider, which registers itself and responds to every call with its name.
 
-    python -m waypost._cli.demo.provider PROTOCOL API ADDRESS SERVICE NAME TTL
+    python -m waypost._cli.demo.provider PROTOCOL API ADDRESS SERVICE NAME TTL [VERSION]
 
 The provider serves HTTP, gRPC or MCP and prints one JSON line after registering. It exits when its
 standard input closes, so it never outlives the demo. Writing ``critical`` or ``passing`` to its
-standard input changes the health that it reports.
+standard input changes the health that it reports. The version ``FAULTY`` fails some HTTP calls.
 """
 
 import asyncio
 import importlib
+import itertools
 import signal
 import socket
 import sys
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Final
 
@@ -35,19 +37,22 @@ SERVER: Final = {
     "description": "Returns the replica name",
     "version": "1.0.0",
 }
+FAULTY: Final = "1.1"
+"""The version that fails every third call, although it reports itself as healthy."""
 Report = Callable[[str], None]
 """A function that reports the provider's health to the registry."""
 
 
-def serve_http(name: bytes) -> int:
-    """Start an HTTP server in the background and return its port."""
+def serve_http(name: bytes, statuses: tuple[int, ...] = (200,)) -> int:
+    """Start an HTTP server in the background and return its port. It cycles through statuses."""
+    next_status = itertools.cycle(statuses).__next__
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         wbufsize = -1  # Buffer the output to send the headers and body in one packet.
 
         def do_GET(self) -> None:
-            self.send_response(200)
+            self.send_response(next_status())
             self.send_header("Content-Length", str(len(name)))
             self.end_headers()
             self.wfile.write(name)
@@ -166,13 +171,18 @@ REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
 }
 
 
-def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
+def main(
+    protocol: str, api: str, address: str, service: str, name: str, ttl_s: str, version: str = ""
+) -> None:
     """Start the provider's server, register it, and run until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     send = own_stdout()
-    port = SERVE[protocol](name.encode())
+    serve = partial(serve_http, statuses=(200, 200, 500)) if version == FAULTY else SERVE[protocol]
+    port = serve(name.encode())
     began = time.monotonic()
-    more = {"mcp": SERVER} if protocol == "mcp" else {}
+    more: dict[str, object] = {"mcp": SERVER} if protocol == "mcp" else {}
+    if version:
+        more["version"] = version
     with REGISTER[api](address, service, name, port, int(ttl_s), **more) as report:
         send({"event": "registered", "id": name, "port": port, "began": began})
         for line in sys.stdin:

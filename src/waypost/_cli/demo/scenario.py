@@ -6,16 +6,20 @@ guarantee. Fixed delays are used only to observe the system over a period of tim
 
 import asyncio
 import time
+from contextlib import aclosing
 from pathlib import Path
 from typing import Final
 
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
+from waypost._cli.demo.provider import FAULTY
 from waypost._cli.demo.screen import DemoScreen, ms_since, s_since
 from waypost._cli.demo.traffic import Sample, Traffic
+from waypost._cli.rollout import follow
 from waypost._client.connect import connect
-from waypost._client.registry import Registry
+from waypost._client.registry import Registry, core_of
 from waypost._client.service import Service
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.rollouts import RolloutRequest
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
@@ -45,6 +49,11 @@ SHARE_MIN: Final = 0.4
 
 An even split is 0.5. The threshold is lower to allow for random variation.
 """
+VERSION: Final = "1.0"
+STEPS: Final = (5.0, 25.0, 100.0)
+"""The steps of the rollout. With the first one, the demo's traffic shows a fault in seconds."""
+ROLLBACK_S_MAX: Final = 60.0
+"""How long to wait for the rollback, which usually takes about ten seconds."""
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry
@@ -101,6 +110,7 @@ class _Scenario:
             await self._kill_a_provider()
             await self._kill_the_registry()
             await self._drain_a_provider()
+            await self._roll_out_a_faulty_version()
         finally:
             showing.cancel()
             await asyncio.wait([showing])
@@ -245,12 +255,38 @@ class _Scenario:
         )
         self._check_no_failure("during the drain", began)
 
+    async def _roll_out_a_faulty_version(self) -> None:
+        screen, traffic = self._screen, self._traffic
+        screen.act(f"5. Roll out version {FAULTY}, which fails every third call")
+        began = time.monotonic()
+        steps = ",".join(f"{step:g}" for step in STEPS)
+        screen.narrate(f"waypost rollout {SERVICE} --to {FAULTY} --steps {steps}")
+        request = RolloutRequest(SERVICE, "start", FAULTY, STEPS)
+        status = await core_of(self._registry).rollout(request)
+        faulty = await self._add_provider("hello-4", FAULTY)
+        async with aclosing(follow(self._registry, status)) as statuses:
+            while status.is_active and time.monotonic() - began < ROLLBACK_S_MAX:
+                status = await anext(statuses)
+        shown, ended = s_since(began), time.monotonic()
+        screen.check(
+            f"The registry rolled it back by itself after {shown}", status.state == "rolled_back"
+        )
+        screen.narrate(status.why or status.waiting)
+        screen.measured("Time until the faulty version was rolled back", shown)
+        share = len(_of(traffic, faulty, began)) / len(traffic.since(began))
+        screen.measured("Calls that reached the faulty version", f"{share:.1%}")
+        await asyncio.sleep(WATCHED_S / 2)
+        screen.check(
+            f"All traffic goes to version {VERSION} again", not _of(traffic, faulty, ended)
+        )
+        self._check_no_failure("after the rollback", ended)
+
     # Helpers
 
-    async def _add_provider(self, name: str) -> DemoProcess:
+    async def _add_provider(self, name: str, version: str = VERSION) -> DemoProcess:
         began = time.monotonic()
         provider = await self._processes.start_program(
-            name, "provider", "http", "native", self.server, SERVICE, name, str(LEASE_S)
+            name, "provider", "http", "native", self.server, SERVICE, name, str(LEASE_S), version
         )
         self._providers.append(provider)
         self._screen.narrate(
