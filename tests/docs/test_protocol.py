@@ -35,7 +35,7 @@ INNER = {
     # of the node itself, and never in a frame of a client
     *(commands.ReapCheck, commands.ReportSilence, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
-    *(commands.LogBatch, commands.Origin, commands.ActFor),
+    *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
     # The key commands that the other APIs use.
     *(commands.Transact, *get_args(commands.KeyCommand)),

@@ -31,6 +31,7 @@ from waypost._protocol.identities import (
     validate_token,
 )
 from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
+from waypost.errors import Rejected
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _MODES: Final = {
@@ -66,6 +67,12 @@ _token_file = click.option(
 @_grant("keys-read", "Allow reading this key.", "KEY")
 @_grant("agent", "Allow running 'waypost agent' for the machine with this name.", "MACHINE")
 @click.option(
+    "--viewer",
+    is_flag=True,
+    help="Grant read-only access to all services, the cluster and the audit log, but not to keys "
+    "or backups.",
+)
+@click.option(
     "--admin", is_flag=True, help="Grant all permissions, including managing other identities."
 )
 @click.option(
@@ -93,6 +100,7 @@ def allow(
     keys: tuple[str, ...],
     keys_read: tuple[str, ...],
     agent: tuple[str, ...],
+    viewer: bool,
     admin: bool,
     expires: float | None,
     certificate_name: str | None,
@@ -114,7 +122,7 @@ def allow(
     if not name:
         return run(_list(server), "list the identities", server)
     validate_identity_name(name)
-    grants = Grants(register, resolve, operate, keys, keys_read, admin, agent)
+    grants = Grants(register, resolve, operate, keys, keys_read, admin, agent, viewer)
     if grants == Grants():
         grants = Grants(register=() if name in WITHOUT_TOKEN else (name,), resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
@@ -202,6 +210,11 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
         if known.identities:  # The identity already exists, so do not replace its tokens.
             request, token = msgspec.structs.replace(request, sha256=b""), ""
     state = await request_access(server, request)
+    if request.grants.viewer and not any(each.grants.viewer for each in state.identities):
+        raise Rejected(
+            f"The node is too old for --viewer, so {request.name} lacks that grant. Revoke the "
+            "identity, upgrade the cluster and try again."
+        )
     if token and is_new:
         _print_token(request.name, token, server, state)
         return exits.OK

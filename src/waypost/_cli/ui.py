@@ -3,6 +3,7 @@
 The command runs a proxy on loopback that adds the user's token to each request, so the browser
 never sees the token. Other local programs and web pages can also reach the proxy. The link
 therefore contains a one-time code, which the console exchanges for a key that it sends in a header.
+All tabs share the key through the browser's local storage, which only this port can read.
 A cookie would be unsafe, because browsers send cookies to every port of a host.
 """
 
@@ -51,7 +52,8 @@ stream.
 def ui(port: int, server: str) -> int:
     """Open the web console in your browser, authenticated with your token.
 
-    The printed link works only once. The console is available until you press Ctrl-C.
+    The printed link works in any number of tabs, but only in the first browser that opens it. The
+    console is available until you press Ctrl-C.
     """
     with PageServer(port, RegistryHttp(server)) as page:
         if output.is_for_people():
@@ -145,7 +147,7 @@ class _PageRequest(BaseHTTPRequestHandler):
             # Serve static files without checking the key, because they contain no registry data.
             self._pass_on(page)
         elif not secrets.compare_digest(shown.encode(), page.key.encode()):
-            self._respond(401, detail="This link has already been used. Run 'waypost ui' again.")
+            self._respond(401, detail="This link is for another browser. Run 'waypost ui' again.")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()
             self._respond(200)

@@ -457,6 +457,15 @@ class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc
     """Delete expired credentials. The command returns the number of deleted credentials."""
 
 
+class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):
+    """End a console session of the identity ``name`` before it expires. The command returns 0."""
+
+    name: str
+    ends_ms: int
+    """The Unix time at which the session expires."""
+    nonce: int
+
+
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Enable or disable permission checks for clients. The command returns 0."""
 
@@ -596,11 +605,17 @@ Command = (
     | KeyCommand
     | Transact
     | IdentityCommand
+    | LogOut
     | TrustCommand
     | RaiseVersion
     | ActFor
 )
-SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3, SetRouting: V3}
+SINCE_VERSION: Final[dict[type, int]] = {
+    LogOut: V3,
+    ReportSilence: V3,
+    Override: V3,
+    SetRouting: V3,
+}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
 ClientCommand = (
@@ -708,7 +723,7 @@ def commands_of(part: Part) -> list[Command]:
 
 def version_needed(command: object) -> int:
     """Return the lowest cluster version that can apply a command."""
-    if type(command) is PutIdentity and command.grants.agent:
+    if type(command) is PutIdentity and (command.grants.agent or command.grants.viewer):
         return V3
     return SINCE_VERSION.get(type(command), 0)
 

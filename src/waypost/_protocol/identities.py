@@ -79,6 +79,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the identity has all permissions, including the right to manage identities."""
     agent: tuple[str, ...] = ()
     """The machines for which the identity may run ``waypost agent``."""
+    viewer: bool = False
+    """Whether the identity may read everything except keys and backups."""
 
 
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -138,6 +140,7 @@ def grants_text(grants: Grants) -> str:
         "run the agent of": grants.agent,
     }
     phrases = ["do everything"] if grants.admin else []
+    phrases += ["view everything except keys and backups"] if grants.viewer else []
     phrases += [
         f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
     ]

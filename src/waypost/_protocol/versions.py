@@ -36,6 +36,7 @@ Its rules are:
 - ``Override`` commands store an operator's values above the provider's, and snapshots keep them.
 - ``SetRouting`` commands store routing rules, and snapshots keep the rules and their history.
 - Identities can have the ``agent`` grant, and nodes leave the checks of an agent to that agent.
+- Identities can have the ``viewer`` grant, and ``LogOut`` commands end console sessions.
 - Cluster time also counts leader changes and downtime, so snapshots store the leader's wall clock.
 """
 NEWEST: Final = V3

@@ -121,6 +121,9 @@ HTTP: dict[str, Sequence[Attempt]] = {
         f"GET /api/v1/{what}": [Attempt("change", f"/api/v1/{what}")]
         for what in ("cluster", "consensus", "identities", "audit")
     },
+    "GET /api/v1/session": [Attempt("open", "/api/v1/session")],
+    "POST /api/v1/session": [],  # A login needs no grant. See rest/test_login.py.
+    "DELETE /api/v1/session": [Attempt("open", "/api/v1/session")],
     "GET /api/v1/snapshot": [Attempt("change", "/api/v1/snapshot")],
     **{
         f"GET {path}": [Attempt("open", path)]

@@ -27,6 +27,7 @@ from waypost._protocol.commands import (
     ExpireCredentials,
     FinishRotation,
     FireEvent,
+    LogOut,
     OnCheck,
     OnNode,
     OnService,
@@ -104,6 +105,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     ReportSilence: (ReportSilence("kept", OWN, 1, 1, 1), set()),
     ReapCheck: (ReapCheck("orders", "o-1", "c", 1), set()),
     ExpireCredentials: (ExpireCredentials(), set()),
+    LogOut: (LogOut("ann", 1, 1), set()),
     ActFor: (ActFor("ann", 1), set()),
     # Admins decide who may do what.
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
@@ -171,6 +173,7 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
 
     assert may(Identity("ann", Grants(admin=True), 1), command)
     assert may(identity(), command) == (ANYTHING in enough)
+    assert may(Identity("me", Grants(viewer=True), 1), command) == (ANYTHING in enough)
     for grant in GRANTS:
         is_enough = ANYTHING in enough or grant in enough
         if kind in (OpenLockSession, CloseLockSession):
@@ -195,7 +198,11 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
 )
 def test_a_native_request_is_for_those_who_were_granted_it_and_for_admins(kind: int) -> None:
     enough = REQUESTS[kind]
+    viewer = Identity("me", Grants(viewer=True), 1)
+    reads = wire.RESOLVE, wire.WATCH, wire.EXPIRED, wire.CHECKS, wire.CLUSTER, wire.ACCESS
+    is_read = kind in (*reads, wire.AUDIT, wire.SIGHTINGS)
 
+    assert may_request(viewer, kind, "orders") == (is_read or ANYTHING in enough)
     assert may_request(Identity("ann", Grants(admin=True), 1), kind, "orders")
     for grant in GRANTS:
         is_enough = ANYTHING in enough or grant in enough

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from playwright.sync_api import ConsoleMessage, Page, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
 
 from tests.system.real_clients.cached import cached
 
@@ -29,14 +29,19 @@ expect.set_options(timeout=30_000)
 
 
 @contextmanager
-def chromium() -> Iterator[Page]:
-    """A page, whose log must stay free of errors."""
+def launched(*options: str) -> Iterator[Browser]:
+    """Start Chromium with additional command-line options."""
     program = shutil.which("chromium")
     assert program, "Chromium is not installed: apt-get install chromium"
     with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=program, args=["--disable-gpu"]).new_page(
-            viewport={"width": 1400, "height": 900}
-        )
+        yield playwright.chromium.launch(executable_path=program, args=["--disable-gpu", *options])
+
+
+@contextmanager
+def chromium() -> Iterator[Page]:
+    """A page, whose log must stay free of errors."""
+    with launched() as browser:
+        page = browser.new_page(viewport={"width": 1400, "height": 900})
         errors: list[object] = []
         page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
         page.on(

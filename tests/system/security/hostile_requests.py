@@ -139,6 +139,8 @@ _REST = {
         f"POST /api/v1/services/{{service}}/rollout/{action}": _PLAIN
         for action in ("pause", "resume", "abort")
     },
+    "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),
+    **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
     **_cases(
         *(f"GET {_ONE}/checks", f"GET {_ONE}/checks/{{check}}", "GET /console/{file}"),

@@ -19,6 +19,7 @@ from waypost._protocol.commands import (
     CloseLockSession,
     Detach,
     ExpireCredentials,
+    LogOut,
     Outcome,
     PutIdentity,
     Refused,
@@ -138,6 +139,11 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
             table.put(replace(identity, generation=catalog.next_serial(), credentials=left))
             _changed(catalog)
     return count
+
+
+def log_out(catalog: Catalog, command: LogOut) -> Outcome:
+    catalog.identities.log_out(command.name, (command.ends_ms, command.nonce), catalog.wall_ms)
+    return 0
 
 
 def set_access(catalog: Catalog, command: SetAccess) -> Outcome:

@@ -24,6 +24,7 @@ from waypost._protocol.commands import (
     DropKey,
     DropNode,
     FireEvent,
+    LogOut,
     OnCheck,
     OnNode,
     OnService,
@@ -194,7 +195,16 @@ def _may_change(grants: Grants, service: ServiceName) -> bool:
 
 def _may_see(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reading a service. An empty name means all services."""
+    return grants.viewer or _may_call(grants, service)
+
+
+def _may_call(grants: Grants, service: ServiceName) -> bool:
+    """Return True if the grants allow reporting calls, which can roll a release back."""
     return covers(grants.resolve, service) or _may_change(grants, service)
+
+
+def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
+    return grants.viewer or _may_change(grants, service)
 
 
 def _may_register(identity: Identity, command: Register) -> bool:
@@ -359,6 +369,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     PutNode: lambda who, command: _may_change_node(who.grants, command.entry.name),
     DropNode: lambda who, command: _may_change_node(who.grants, command.node),
     FireEvent: _may_operate_all,
+    LogOut: lambda who, command: who.name == command.name,
     PutKey: _may_put_key,
     DropKey: _may_drop_key,
     ReadKey: _may_read_key,
@@ -374,6 +385,10 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
 
 def _always(_: Grants, __: ServiceName) -> bool:
     return True
+
+
+def _is_viewer(grants: Grants, _: ServiceName) -> bool:
+    return grants.viewer
 
 
 def _may_run_agent(grants: Grants, node: NodeName) -> bool:
@@ -402,9 +417,9 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
     wire.EXPIRED: _may_see,
-    wire.TRAFFIC: _may_see,
-    # Reading checks requires write access, because check targets and output may contain passwords.
-    wire.CHECKS: _may_change,
+    wire.TRAFFIC: _may_call,
+    # The resolve grant does not cover checks, because their targets and output may hold passwords.
+    wire.CHECKS: _may_see_checks,
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
     wire.LOAD: _may_change,
@@ -412,8 +427,13 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.AGENT_REPORT: _may_run_agent,
     wire.AGENT_DNS: _may_run_agent,
     wire.AGENT_TUNNEL: _may_run_agent,
+    wire.AUDIT: _is_viewer,
+    wire.SIGHTINGS: _is_viewer,
+    # The operations of these requests that change something also check for an admin.
+    wire.CLUSTER: _is_viewer,
+    wire.ACCESS: _is_viewer,
 }
 """The authorization rule for each kind of request.
 
-Requests without a rule (CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS) require an admin.
+Requests without a rule, such as BACKUP, require an admin.
 """

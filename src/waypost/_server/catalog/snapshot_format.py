@@ -22,6 +22,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
                  [[tombstone, revision], ...]]
     19 Access   [19, revision, whether grants are enforced, identities, trust, owned resources]
     20 Identity [20, [identity, ...]]
+    40 Logouts  [40, [[identity name, [[end of console session, nonce], ...]], ...]]
     21 Owned    [21, [[resource, quota usage], ...]]
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
@@ -36,7 +37,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
 The frames appear in this order:
 
 1. One Head, which contains the counts that the loader uses to verify completeness, and Version.
-2. Access, Identity and Owned.
+2. Access, Identity, Logouts and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
@@ -78,6 +79,7 @@ from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States
 from waypost._server.catalog.tables.events import UserEvent
+from waypost._server.catalog.tables.identities import ConsoleSession
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
@@ -261,6 +263,10 @@ class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False
     identities: list[Identity]
 
 
+class _Logouts(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
+    rows: list[tuple[str, tuple[ConsoleSession, ...]]]
+
+
 class _HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     block: Block
 
@@ -280,7 +286,7 @@ _CheckFrame = (
     _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
-_AccessFrame = _Access | _Identities | _Owned
+_AccessFrame = _Access | _Identities | _Logouts | _Owned
 _Payload = (
     _SnapshotHead
     | _Sessions
@@ -438,15 +444,18 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
     owned = catalog.owners.owned.copy()
     head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
     return chain(
-        [head], map(_Identities, _batches(identities)), map(_Owned, _batches(owned.items()))
+        [head],
+        map(_Identities, _batches(identities)),
+        map(_Logouts, _batches(table.logouts.copy().items())),
+        map(_Owned, _batches(owned.items())),
     )
 
 
 def _as_stored(identity: Identity) -> Identity:
-    """Omit an empty ``agent`` grant, so that older builds write the same bytes."""
-    if identity.grants.agent:
+    """Omit the unused grants of cluster version 3, so that older builds write the same bytes."""
+    if identity.grants.agent or identity.grants.viewer:
         return identity
-    return msgspec.structs.replace(identity, grants=msgspec.structs.astuple(identity.grants)[:-1])
+    return msgspec.structs.replace(identity, grants=msgspec.structs.astuple(identity.grants)[:-2])
 
 
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
@@ -638,6 +647,8 @@ class _Loader:
             case _Identities():
                 for identity in payload.identities:
                     catalog.identities.put(identity)
+            case _Logouts():
+                catalog.identities.logouts.update(payload.rows)
             case _Owned():
                 for thing, share in payload.rows:
                     catalog.owners.put(thing, share)

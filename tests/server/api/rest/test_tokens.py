@@ -14,7 +14,7 @@ from waypost.model import Instance
 
 TOKEN = token_of(bytes(32))
 ORDERS = token_of(b"o" * 32)
-PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/", "/v1/kv/a"]
+PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"]
 
 
 def basic(token: str) -> dict[str, str]:

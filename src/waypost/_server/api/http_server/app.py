@@ -184,6 +184,17 @@ class HttpApi(ABC, Generic[_Route]):
         """
         return []
 
+    async def public_response(
+        self,
+        request: Request,  # noqa: ARG002
+        error: WaypostError,  # noqa: ARG002
+    ) -> BufferedResponse | None:
+        """Return the response to a client that failed to authenticate, or None to send ``error``.
+
+        No grants apply here, so the response must not contain any data of the registry.
+        """
+        return None
+
     def call(
         self, route: _Route, request: Request, parameters: dict[str, str]
     ) -> Awaitable[Response]:

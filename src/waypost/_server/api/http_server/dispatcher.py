@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
+from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.request import Request
@@ -73,7 +74,7 @@ class ApiDispatcher:
             if self.mode == "open":
                 self._hosts.check(request.headers)
                 return api.at_once(request)
-            if api.has_login or request.path in _HEALTH_PATHS:
+            if api.has_login or CONSOLE_HEADER in request.headers or request.path in _HEALTH_PATHS:
                 return None
             self._unwrap(request)
             return self._filtered_for(self._principal_of(request, api), api).at_once(request)
@@ -90,13 +91,11 @@ class ApiDispatcher:
             return
         self._unwrap(request)
         try:
-            has_login = api.has_login and self.mode != "open"
+            has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
             token_hashes = await api.token_hashes_of(request) if has_login else ()
             principal = self._principal_of(request, api, token_hashes)
         except WaypostError as error:
-            if self.mode != "open":
-                request.client.info.note_refusal(error)
-            request.respond(api.error_response(error))
+            request.respond(await self._refusal(request, api, error))
             return
         if principal is None and self.mode == "enforced":
             request.respond(self._health_response(request.path))
@@ -117,6 +116,15 @@ class ApiDispatcher:
                 await response.send(request)
         finally:
             del self._requests[request]
+
+    async def _refusal(
+        self, request: Request, api: AnyApi, error: WaypostError
+    ) -> BufferedResponse:
+        if self.mode != "open":
+            if (public := await api.public_response(request, error)) is not None:
+                return public
+            request.client.info.note_refusal(error)
+        return refusal_page(request, error) or api.error_response(error)
 
     def _unwrap(self, request: Request) -> None:
         if self._proxies.networks and not request.client.is_forwarded:

@@ -179,7 +179,7 @@ class NativeWatches:
                 raise Unavailable(
                     "The grants of this client have changed. Reconnect to continue watching."
                 )
-            native.watcher.sees_by = principal.may_operate(native.watcher.service)
+            native.watcher.sees_by = principal.may_inspect(native.watcher.service)
 
     def begin(
         self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
@@ -215,7 +215,7 @@ class NativeWatches:
             native.grants = limited.identity.grants
         options = WatchOptions(
             confirms=True,
-            sees_by=principal is not None and principal.may_operate(service),
+            sees_by=principal is not None and principal.may_inspect(service),
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=watch.holds_other_sites,
         )

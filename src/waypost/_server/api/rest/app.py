@@ -19,20 +19,22 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import PathRoutes, Router, with_heads
+from waypost._server.api.rest import console_handlers as console
+from waypost._server.api.rest import login
 from waypost._server.api.rest.bodies import decode
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import error_response
 from waypost._server.api.rest.handlers import etag, has_current, service_response
 from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
-from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
+from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH, is_for_console
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.registry.chunking import is_large
 from waypost._server.registry.operations.reachability import BackgroundTests
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
-from waypost.errors import Invalid, WaypostError
+from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import PLAIN_QUERY, Revision
 
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
@@ -176,6 +178,37 @@ class RestApi(HttpApi[Operation]):
             cached = _EncodedService(revision, name, instances, tag, headers)
             self._encoded[service] = cached
         return cached
+
+    def _route_of(self, request: Request) -> tuple[Operation | None, dict[str, str]]:
+        resource, parameters = self.router.find(request.path) or (None, {})
+        return None if resource is None else resource.methods.get(request.method), parameters
+
+    async def token_hashes_of(self, request: Request) -> list[bytes]:
+        """Return the token hash of a console login or session, if the console uses the route."""
+        route, _ = self._route_of(request)
+        if route is None or not is_for_console(route):
+            return []
+        return await login.token_hashes_of(
+            self.registry.logins, request, is_login=route.handler is login.log_in
+        )
+
+    async def public_response(
+        self, request: Request, error: WaypostError
+    ) -> BufferedResponse | None:
+        """Serve the console's files and the state of its login to an unauthenticated client."""
+        route, parameters = self._route_of(request)
+        if route is None or not isinstance(error, Unauthenticated | Denied):
+            return None
+        if route.handler in (console.page, console.console_file):
+            try:
+                return await console.file_response(request, parameters.get("file", ""))
+            except UnknownRoute:
+                return None
+        if route.handler is login.log_in:
+            return error_response(login.failed(request, error))
+        if route.handler is login.get_session:
+            return login.session_response(self.registry, request, None)
+        return None
 
     async def call(
         self, route: Operation, request: Request, parameters: dict[str, str]

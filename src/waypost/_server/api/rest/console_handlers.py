@@ -19,6 +19,7 @@ from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
@@ -149,12 +150,17 @@ def _packed_library(name: str) -> bytes:
 
 
 async def page(call: Call, body: None) -> Response:  # noqa: ARG001
-    name = call.file or "index.html"
+    return await file_response(call.request, call.file)
+
+
+async def file_response(request: Request, name: str) -> BufferedResponse:
+    """Return a file of the console, or its page if ``name`` is empty."""
+    name = name or "index.html"
     if name in _files("console"):
         content, headers = _files("console")[name], _HEADERS
     elif name in _files("console/vendor"):
         content, headers = _files("console/vendor")[name], _LIBRARY_HEADERS
-        if "gzip" in call.request.headers.get("accept-encoding", ""):
+        if "gzip" in request.headers.get("accept-encoding", ""):
             content = await asyncio.to_thread(_packed_library, name)
             headers = headers | {"content-encoding": "gzip"}
     else:

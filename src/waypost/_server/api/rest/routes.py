@@ -12,7 +12,7 @@ from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers, rollouts, splits
+from waypost._server.api.rest import handlers, login, rollouts, splits
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     Alive,
@@ -92,6 +92,22 @@ _CONSOLE_OPERATIONS: Final = (
     _read("/", console.page, "Get the web console", "text/html; charset=utf-8"),
     _read(
         "/console/{file}", console.console_file, "Get a static file of the web console", "text/*"
+    ),
+    _read("/api/v1/session", login.get_session, "Get the client's identity", login.SessionView),
+    Operation(
+        method="POST",
+        path="/api/v1/session",
+        handler=login.log_in,
+        summary="Exchange a token for the console's session cookie",
+        body=login.LoginBody,
+        responses={200: login.SessionView},
+    ),
+    Operation(
+        method="DELETE",
+        path="/api/v1/session",
+        handler=login.log_out,
+        summary="End the console's session on every node",
+        responses={200: Done},
     ),
     _read(
         "/api/v1/overview",
@@ -481,3 +497,17 @@ OPERATIONS: Final = (
     *_ROLLOUT_OPERATIONS,
     *_CONSOLE_OPERATIONS,
 )
+
+_CONSOLE_HANDLERS: Final = {
+    *(operation.handler for operation in _CONSOLE_OPERATIONS),
+    *(handlers.status, handlers.list_services, handlers.resolve, handlers.list_checks),
+    *(handlers.drain, handlers.undrain, handlers.deregister),
+}
+_TRAFFIC_SEGMENTS: Final = {"traffic", "split", "splits", "rollout", "rollouts"}
+
+
+def is_for_console(operation: Operation) -> bool:
+    """Return True if the console uses an operation, which therefore accepts its session cookie."""
+    return operation.handler in _CONSOLE_HANDLERS or not _TRAFFIC_SEGMENTS.isdisjoint(
+        operation.path.split("/")
+    )

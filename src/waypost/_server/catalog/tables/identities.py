@@ -40,12 +40,30 @@ _INTERNAL_COMMANDS: Final = frozenset(
 )
 """The commands that nodes issue internally, without an identity."""
 _ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
+LOGOUTS_MAX: Final = 32
+"""The number of logouts that are remembered per identity. A person needs fewer in one day.
+
+At the limit, the oldest logout also ends every session of the identity that began before it.
+"""
+_CLOCK_SKEW_MS: Final = 3_600_000
+"""How long a logout is remembered after its session has expired, in case a node's clock is late."""
+
+ConsoleSession = tuple[int, int]
+"""The Unix time in milliseconds at which a console session expires, and its random nonce."""
 
 
 class IdentityTable:
     """All identities, indexed by name and by token hash."""
 
-    __slots__ = ("by_name", "by_token_hash", "has_admin", "is_enforced", "next_end_ms", "revision")
+    __slots__ = (
+        "by_name",
+        "by_token_hash",
+        "has_admin",
+        "is_enforced",
+        "logouts",
+        "next_end_ms",
+        "revision",
+    )
 
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
@@ -57,6 +75,8 @@ class IdentityTable:
         """Whether at least one admin has a token that never expires."""
         self.next_end_ms = 0
         """The cluster time at which the next credential expires, or 0 if none will expire."""
+        self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
+        """The console sessions that each identity has ended, oldest first."""
 
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
@@ -77,6 +97,19 @@ class IdentityTable:
             credential.until_ms for each in self.by_name.values() for credential in each.credentials
         )
         self.next_end_ms = min(filter(None, ends), default=0)
+
+    def log_out(self, name: str, session: ConsoleSession, wall_ms: int) -> None:
+        """Record a logout, and forget the identities whose ended sessions have all expired."""
+        oldest_ms = wall_ms - _CLOCK_SKEW_MS
+        self.logouts = {
+            who: ended for who, ended in self.logouts.items() if ended[-1][0] > oldest_ms
+        }
+        self.logouts[name] = tuple(sorted({*self.logouts.get(name, ()), session})[-LOGOUTS_MAX:])
+
+    def is_logged_out(self, name: str, session: ConsoleSession) -> bool:
+        """Return True if a console session of the identity was ended by a logout."""
+        ended = self.logouts.get(name, ())
+        return session in ended or (len(ended) == LOGOUTS_MAX and session < ended[0])
 
     def change_of(self, acts_for: ActFor) -> Refused | None:
         """Return a refusal if the writer's identity was changed or revoked after authorization."""

@@ -141,6 +141,10 @@ class Principal:
         grants = self.identity.grants
         return grants.admin or covers(grants.operate, service)
 
+    def may_inspect(self, service: ServiceName) -> bool:
+        """Return True if the principal may see who calls a service and who has changed it."""
+        return self.identity.grants.viewer or self.may_operate(service)
+
     def refresh(self) -> None:
         """Reload the identity's grants, or raise ``Unauthenticated`` if the token is invalid."""
         table = self._node.catalog.identities

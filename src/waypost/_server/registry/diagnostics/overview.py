@@ -19,6 +19,7 @@ from waypost._protocol.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
+from waypost._server.catalog.permissions import may_request
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.diagnostics import history as past
@@ -76,9 +77,9 @@ class SampledCalls(msgspec.Struct, frozen=True):
     calls: list[SampledCall]
 
 
-def _may_operate(service: str) -> bool:
+def _may_inspect(service: str) -> bool:
     principal = PRINCIPAL.get()
-    return principal is None or not principal.is_limited or principal.may_operate(service)
+    return principal is None or not principal.is_limited or principal.may_inspect(service)
 
 
 class Diagnostics:
@@ -95,8 +96,8 @@ class Diagnostics:
     async def history(self, request: wire.Inspect) -> PastChanges:
         self._require(request.service)
         catalog, shows = self._node.catalog, self._visible().catalog.shows
-        page = await past.changes_of(catalog.history, request, shows, _may_operate)
-        return await past.with_splits(page, catalog.rule_history, request, shows, _may_operate)
+        page = await past.changes_of(catalog.history, request, shows, _may_inspect)
+        return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
         self._require(service)
@@ -126,8 +127,12 @@ class Diagnostics:
         down = sum(not each.pickable for each in services)
         degraded = sum(0 < each.pickable < each.instances for each in services)
         principal = PRINCIPAL.get()
-        is_admin = principal is None or not principal.is_limited or principal.identity.grants.admin
-        members = self._members(reports) if is_admin else []
+        may_see = (
+            principal is None
+            or not principal.is_limited
+            or may_request(principal.identity, wire.CLUSTER)
+        )
+        members = self._members(reports) if may_see else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
         listed = await self._with_traffic(services[offset : offset + limit])
         failures = await self._first_failures(listed)
@@ -227,12 +232,12 @@ class Diagnostics:
         )
 
     async def graph(self) -> Graph:
-        """Return the dependency graph of the services that the principal may operate."""
+        """Return the dependency graph of the services that the principal may inspect."""
         counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
         shown_as = self._consumer_names()
         for report in await gather_reports(self._node, "dependencies"):
             for each in report.dependencies:
-                if _may_operate(each.service):
+                if _may_inspect(each.service):
                     counts[shown_as(each.consumer), each.service] += each.processes
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [
@@ -260,11 +265,11 @@ class Diagnostics:
         """Return the traffic of a service. Its consumers are shown as in ``graph``."""
         self._node.admit("list")
         require_request(wire.RESOLVE, "view the traffic of", service)
-        shown_as = self._consumer_names() if _may_operate(service) else None
+        shown_as = self._consumer_names() if _may_inspect(service) else None
         return await service_traffic(self._node.traffic, service, shown_as)
 
     async def calls(self, service: str) -> SampledCalls:
-        if not _may_operate(service):
+        if not _may_inspect(service):
             require_request(wire.CLUSTER, "view the calls to", service)
         reports, shows = (
             await gather_reports(self._node, "calls", service),

@@ -51,12 +51,13 @@ class IdentityOperations:
 
     async def handle(self, request: AccessRequest) -> AccessState:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
-        self._require_admin()
+        is_read = request.operation == "list"
+        self._require_admin(or_viewer=is_read)
         node, principal = self._node, PRINCIPAL.get()
         await node.barrier()
         if principal is not None:
             principal.refresh()
-        self._require_admin()  # Check again, because the first check may have used stale data.
+        self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
         outcome, sent_to = 0, list[str]()
         match request.operation:
             case "list":
@@ -96,7 +97,7 @@ class IdentityOperations:
 
         If ``of_this_node`` is true, return the lines of this node's access log instead.
         """
-        self._require_admin()
+        self._require_admin(or_viewer=True)
         trail = self._node.audit_trail
         if trail is None:
             raise Rejected(
@@ -171,14 +172,16 @@ class IdentityOperations:
         done = await self._write(list(commands))
         return max(map(unwrap, done.outcomes))
 
-    def _require_admin(self) -> None:
+    def _require_admin(self, *, or_viewer: bool) -> None:
         principal, catalog = PRINCIPAL.get(), self._node.catalog
-        if principal is not None and principal.identity.grants.admin:
+        grants = Grants() if principal is None else principal.identity.grants
+        if grants.admin or (or_viewer and grants.viewer):
             return
         if catalog.identities.has_admin or catalog.mode != "open":
             raise Denied(
-                "Only an admin may view or change identities. Use an admin token, --secret-file "
-                "FILE, or --data-dir DIR on a node's machine."
+                "Only an admin may change identities, and only an admin or a viewer may see them "
+                "and the audit log. Use an admin token, --secret-file FILE, or --data-dir DIR on "
+                "a node's machine."
             )
 
     def _view(self, identity: Identity, left_ms: int) -> IdentityView:

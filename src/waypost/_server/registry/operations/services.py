@@ -65,6 +65,7 @@ from waypost._server.registry.operations.incarnations import (
     with_new_incarnation,
 )
 from waypost._server.registry.operations.keys import KeyOperations
+from waypost._server.registry.operations.logins import Logins
 from waypost._server.registry.operations.overrides import OverrideOperations
 from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.operations.rollouts import RolloutOperations
@@ -130,6 +131,7 @@ class NodeRegistry:
         if sites is not None:
             self._metrics.append(sites.metrics)
         self.identities = IdentityOperations(node, self.write)
+        self.logins = Logins(node, self.write)
         checks = CheckOperations(node, self.write, self._dialer.allowed)
         self.checks_from = checks.checks_from
         self.put_check = checks.put_check
@@ -384,7 +386,12 @@ class NodeRegistry:
     async def cluster(self, request: ClusterRequest) -> ClusterState:
         """List or change the members of the cluster, or raise the cluster version."""
         require_request(wire.CLUSTER, "view or change cluster members")
-        node, peers = self._node, self._node.peers
+        node, peers, principal = self._node, self._node.peers, PRINCIPAL.get()
+        is_limited = (
+            principal is not None and principal.is_limited and not principal.identity.grants.admin
+        )
+        if is_limited and request.operation != "status":
+            raise Denied("Only an admin may change the cluster. Use an admin token.")
         if request.operation == "upgrade":
             await node.barrier()
             await node.cluster_version.upgrade(self.write)
@@ -423,10 +430,10 @@ class NodeRegistry:
     def status(self, principal: Principal | None = None) -> NodeStatus:
         """Return the node's status.
 
-        Warnings about other clients are included only if the principal may operate all services.
+        Warnings about other clients are included only if the principal may inspect all services.
         """
         principal = principal or PRINCIPAL.get()
-        may_see_details = principal is None or not principal.is_limited or principal.may_operate("")
+        may_see_details = principal is None or not principal.is_limited or principal.may_inspect("")
         return status_of(self._node, self._sites, names_clients=may_see_details)
 
     def is_ready(self) -> tuple[bool, str]:

@@ -117,7 +117,7 @@ class FilteredCatalog:
 
     def shows_checks(self, name: ServiceName) -> bool:
         if not name:
-            return may(self.identity, DropNode(""))
+            return self.identity.grants.viewer or may(self.identity, DropNode(""))
         return may_request(self.identity, wire.CHECKS, name)
 
     def require(self, name: ServiceName) -> None:

@@ -30,6 +30,7 @@ _ESSENTIAL: Final = (
     commands.DropNode,
     commands.Expire,
     commands.ExpireCredentials,
+    commands.LogOut,
     commands.ReapCheck,
     commands.ReportCheck,
     commands.ReportSilence,

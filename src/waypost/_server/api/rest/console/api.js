@@ -1,26 +1,37 @@
 // API requests and URL routing. All paths are relative, so the console works behind a path-prefix proxy.
 
-export const session = { isDemo: false };
+/** The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date. */
+export const session = { isDemo: false, name: "", grants: null };
 
-/** Exchanges the one-time code in a "waypost ui" link for a key, which is stored for this tab. */
-export async function signIn() {
-  if (!location.hash.startsWith("#code=")) return;
-  const code = location.hash.slice("#code=".length);
-  history.replaceState(null, "", location.pathname);
-  const response = await fetch("key", { headers: { "X-Waypost-Key": code } });
-  if (response.ok) sessionStorage.waypostKey = (await response.json()).key;
-}
+const covers = (patterns, name) =>
+  patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
+const isAdmin = () => !session.grants || session.grants.admin;
+
+/** The user's permissions, for hiding controls. The node still checks every request. */
+export const may = {
+  /** Change the split and the rollout of a service. */
+  operate: (service) => isAdmin() || covers(session.grants.operate, service),
+  /** Drain, deregister, reweight or disable the instances of a service. */
+  change: (service) => may.operate(service) || covers(session.grants.register, service),
+  /** See the cluster, the identities and the audit log. */
+  viewAll: () => isAdmin() || session.grants.viewer,
+  readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,
+  /** Write the given key, or any key at all if none is given. */
+  writeKeys: (key) => isAdmin() || (key ? covers(session.grants.keys, key) : session.grants.keys.length > 0),
+};
 
 export async function send(method, path, body, timeoutMs = 15000) {
   const response = await fetch(path, {
     method,
     body: body && JSON.stringify(body),
-    headers: { "X-Waypost-Key": sessionStorage.waypostKey ?? "open" },
+    // The node ignores the session cookie without the first header. The second is for "waypost ui".
+    headers: { "X-Waypost-Console": "1", "X-Waypost-Key": localStorage.waypostKey ?? "open" },
     signal: AbortSignal.timeout(timeoutMs),
   });
   session.isDemo ||= response.headers.has("x-waypost-demo");
   if (response.ok) return response.json();
   const problem = await response.json().catch(() => ({}));
+  if (response.status === 401 && path !== "api/v1/session") await session.check?.();
   throw Object.assign(new Error(problem.detail ?? response.statusText), { status: response.status });
 }
 

@@ -3,7 +3,7 @@
 // returns DOM elements. Views poll the node, so their cost does not grow with the rate of changes.
 
 import * as access from "./access.js";
-import { get, link, place, refresh, signIn } from "./api.js";
+import { get, link, place, refresh } from "./api.js";
 import * as balancing from "./balancing.js";
 import * as cluster from "./cluster.js";
 import * as dependencies from "./dependencies.js";
@@ -11,6 +11,7 @@ import { h, update } from "./dom.js";
 import * as history from "./history.js";
 import * as instance from "./instance.js";
 import * as keys from "./keys.js";
+import { account, logIn } from "./login.js";
 import * as overviewView from "./overview.js";
 import { button } from "./parts.js";
 import * as service from "./service.js";
@@ -78,6 +79,7 @@ function drawFrame() {
     h("strong", "Waypost"),
     h("nav", Object.entries(LISTED).map(entry)),
     h("small", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
+    account(),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(
       isDark ? t("Light", "浅色") : t("Dark", "深色"),
@@ -114,7 +116,7 @@ async function drawView() {
   if (own === turn) timer = setTimeout(drawView, view.EVERY_MS ?? 1000);
 }
 
-await signIn();
+await logIn();
 await watchCluster();
 addEventListener("refresh", drawView);
 addEventListener("visibilitychange", drawView);

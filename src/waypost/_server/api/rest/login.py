@@ -1,0 +1,191 @@
+"""The console's login, which exchanges a token for a session cookie.
+
+Three independent rules stop another site from using the cookie or from logging a browser in. The
+cookie is ``SameSite=Strict``. A request needs the console's header, which another origin could only
+send after a preflight that this API never grants. And the browser's ``Sec-Fetch-Site`` or
+``Origin`` header must name this origin, because SameSite does not tell ports and subdomains apart.
+"""
+
+import re
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from waypost._protocol.identities import ANYONE, sha256_of
+from waypost._protocol.ip import is_loopback
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.browsers import CONSOLE_HEADER
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.requests import check_origin, read_body
+from waypost._server.api.http_server.responses import BufferedResponse, Header
+from waypost._server.api.rest.bodies import Done, decode
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.errors import error_response
+from waypost._server.registry.auth.principals import PRINCIPAL, UNKNOWN_TOKEN, Principal
+from waypost._server.registry.operations.logins import SESSION_S, Login, Logins
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import Rejected, Unauthenticated, WaypostError
+
+_LOGIN_CHARS_MAX: Final = 4_096
+"""The maximum length of a pasted text. A connection string with 50 addresses is shorter."""
+_PLAIN_ORIGIN: Final = re.compile(r"http://\[?(.*?)\]?(?::[0-9]+)?")
+_NO_TOKEN_HASH: Final = b"?"
+"""A token hash that matches no identity."""
+
+
+class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A token, or a connection string that contains one."""
+
+    token: Annotated[str, msgspec.Meta(max_length=_LOGIN_CHARS_MAX)]
+
+
+class SessionView(msgspec.Struct, frozen=True):
+    """The identity of the client, and whether the client can log in."""
+
+    name: str
+    """The name of the identity, or "" if the client has none."""
+    grants: dict[str, Any] | None
+    """The grants of the identity, or null if the client has none."""
+    mode: str
+    ends_ms: int
+    """The Unix time at which the session expires, or 0 if the client has no session."""
+    login_refusal: str
+    """The reason why this client cannot log in, or "" if it can."""
+    https_port: int
+    """The port for HTTPS, if the client needs it to log in, and otherwise 0."""
+
+
+async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -> list[bytes]:
+    """Return the hash of the token that a console request logs in with, or has a session of."""
+    check_origin(request.headers)
+    if is_login:
+        body = decode(await read_body(request, 2 * _LOGIN_CHARS_MAX), LoginBody)
+        token_hash = _hash_of(body)
+    elif text := _cookie_of(logins, request):
+        login = logins.find(text)
+        token_hash = _NO_TOKEN_HASH if login is None else login.token_hash
+    else:
+        return []
+    # A proxy with its own authentication may have added a header, which would take precedence.
+    request.headers = request.headers | {"authorization": "", "x-consul-token": ""}
+    return [token_hash]
+
+
+async def get_session(call: Call, body: None) -> Response:  # noqa: ARG001
+    return session_response(call.registry, call.request, PRINCIPAL.get())
+
+
+async def log_in(call: Call, body: LoginBody) -> Response:
+    registry, request, principal = call.registry, call.request, PRINCIPAL.get()
+    if refusal := _login_refusal(registry, request):
+        raise failed(request, Rejected(refusal))
+    if principal is None or principal.sha256 != _hash_of(body):
+        raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
+    text = registry.logins.begin(principal.identity.name, principal.sha256)
+    request.client.info.note("console-log-in", request.client.address)
+    view = _view(registry, request, principal, registry.logins.find(text))
+    return _response(view, _set_cookie(registry.logins, text))
+
+
+async def log_out(call: Call, body: None) -> Response:  # noqa: ARG001
+    logins = call.registry.logins
+    login = logins.find(_cookie_of(logins, call.request))
+    try:
+        revision = call.reads.revision if login is None else await logins.end(login)
+    except WaypostError as error:
+        # Remove the cookie anyway, because the user may be leaving a shared computer.
+        response = error_response(error)
+        response.headers.append(_set_cookie(logins, ""))
+        return response
+    return _response(Done(revision), _set_cookie(logins, ""))
+
+
+def failed(request: Request, error: WaypostError) -> WaypostError:
+    """Record a failed login in the access log, and return its error."""
+    client = request.client
+    client.info.note("console-log-in-failed", f"{client.address}: {error.code}", by=ANYONE)
+    return error
+
+
+def session_response(
+    registry: NodeRegistry, request: Request, principal: Principal | None
+) -> BufferedResponse:
+    """Describe the client's identity. The response leaves the cookie alone, even if it has ended.
+
+    A response that removed the cookie could overtake a login in another tab.
+    """
+    login = registry.logins.find(_cookie_of(registry.logins, request))
+    return _response(_view(registry, request, principal, login))
+
+
+def _view(
+    registry: NodeRegistry, request: Request, principal: Principal | None, login: Login | None
+) -> SessionView:
+    mode = registry.unfiltered.catalog.mode
+    identity = principal.identity if principal is not None and principal.is_limited else None
+    return SessionView(
+        "" if identity is None else identity.name,
+        None if identity is None else msgspec.structs.asdict(identity.grants),
+        mode,
+        0 if login is None or identity is None else login.ends_ms,
+        _login_refusal(registry, request),
+        registry.logins.https_port if request.client.scheme == "http" else 0,
+    )
+
+
+def _login_refusal(registry: NodeRegistry, request: Request) -> str:
+    if registry.unfiltered.catalog.mode == "open":
+        return "This registry is not secured, so it has no login. Run 'waypost secure' first."
+    if request.client.is_exposed or _is_from_plain_page(request):
+        return (
+            "Logging in from another machine requires HTTPS. Use the node's HTTPS port. If a "
+            "proxy provides HTTPS, start the node with --proxy-from."
+        )
+    if CONSOLE_HEADER not in request.headers:
+        return (
+            "Only the console on a node's own port can log in. For 'waypost ui', set $WAYPOST to "
+            "a connection string with a valid token, and run it again."
+        )
+    if not registry.logins.are_supported:
+        return (
+            "Logging in requires cluster version 3. Run 'waypost cluster upgrade', or open the "
+            "console with 'waypost ui'."
+        )
+    return ""
+
+
+def _is_from_plain_page(request: Request) -> bool:
+    """Return True if the browser uses plain HTTP, which a proxy on this machine would conceal."""
+    origin = _PLAIN_ORIGIN.fullmatch(request.headers.get("origin", ""))
+    return origin is not None and not (is_loopback(origin[1]) or origin[1].endswith(".localhost"))
+
+
+def _hash_of(body: LoginBody) -> bytes:
+    # ``parse_connection_string`` would read a file on this machine if the text began with "@".
+    text = body.token.strip().removeprefix("WAYPOST=").strip("'\"").removeprefix("waypost://")
+    return sha256_of(text.rpartition("@")[0] or text)
+
+
+def _cookie_name(logins: Logins) -> str:
+    # Registries on different ports or proxy paths of one host must not replace each other's cookie.
+    return f"__Host-waypost-{logins.cluster[:8]}"
+
+
+def _cookie_of(logins: Logins, request: Request) -> str:
+    """Return the text of the request's session, or "" if it has none or may not use one."""
+    if CONSOLE_HEADER not in request.headers or request.client.is_exposed:
+        return ""
+    # ``http.cookies`` drops every cookie if another application on the host has set an unusual one.
+    pairs = request.headers.get("cookie", "").replace(",", ";").split(";")
+    prefix = _cookie_name(logins) + "="
+    return next((p.removeprefix(prefix) for p in map(str.strip, pairs) if p.startswith(prefix)), "")
+
+
+def _set_cookie(logins: Logins, text: str) -> Header:
+    attributes = f"Max-Age={SESSION_S if text else 0}; Path=/; Secure; HttpOnly; SameSite=Strict"
+    return b"set-cookie", f"{_cookie_name(logins)}={text}; {attributes}".encode()
+
+
+def _response(body: msgspec.Struct, *headers: Header) -> BufferedResponse:
+    all_headers = [*headers, (b"cache-control", b"no-store")]
+    return BufferedResponse.of(msgspec.json.encode(body), 200, b"application/json", all_headers)

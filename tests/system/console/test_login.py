@@ -1,0 +1,251 @@
+"""Tests for the console's login in a real browser, on a secured cluster of three nodes."""
+
+import json
+import secrets
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import httpx2
+import pytest
+from playwright.sync_api import Browser, Page, expect
+
+from tests.system.console.browser import VIEWS, faults_of, launched
+from tests.system.processes.cluster import ClusterProcesses
+from waypost._cli.ui import PageServer, RegistryHttp
+
+INSTANCE = "#/instance?service=orders&id=orders-1"
+CONSOLE = {"X-Waypost-Console": "1"}
+
+
+class Secured:
+    """A secured cluster with one instance, and the HTTPS URL of each node."""
+
+    def __init__(self, cluster: ClusterProcesses, secret: Path) -> None:
+        self.nodes = cluster.nodes
+        self._secret = secret
+        self.run("secure")
+        self.run("secure", "--enforce", "--anyway")
+        self.admin = self.allow("ann", "--admin")
+        self.bearer = {"Authorization": f"Bearer {self.admin.partition('@')[0]}"}
+        url = f"{self.url('a')}api/v1/services/orders/instances/orders-1"
+        body = {"host": "127.0.0.2", "port": 1, "ttl": 0}
+        httpx2.put(url, json=body, headers=self.bearer, verify=False, timeout=30).raise_for_status()
+
+    def run(self, *arguments: str) -> str:
+        where = ["--server", self.nodes["a"].address, "--secret-file", str(self._secret)]
+        command = [sys.executable, "-m", "waypost", *arguments, *where, "--json"]
+        return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    def allow(self, name: str, *options: str) -> str:
+        return json.loads(self.run("allow", name, *options))["waypost"]
+
+    def url(self, node: str) -> str:
+        session = httpx2.get(f"http://{self.nodes[node].http}/api/v1/session", timeout=30).json()
+        return f"https://127.0.0.1:{session['https_port']}/"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    directory = tmp_path_factory.mktemp("cluster")
+    secret = directory / "secret"
+    secret.touch(0o600)
+    secret.write_text(secrets.token_hex())
+    options = "--secret-file", str(secret), "--https-port", "0"
+    with ClusterProcesses(directory, *options).started() as processes:
+        yield Secured(processes, secret)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with launched("--host-resolver-rules=MAP registry.test 127.0.0.1") as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """Return a page of a phone's size, in a browser without cookies."""
+    size = {"width": 400, "height": 800}
+    with browser.new_context(ignore_https_errors=True, viewport=size) as context:
+        errors: list[object] = []
+        context.on("weberror", lambda error: errors.append(error.error))
+        yield context.new_page()
+        assert not errors
+
+
+def submit(page: Page, token: str) -> None:
+    page.get_by_label("Token or connection string").fill(token)
+    page.keyboard.press("Enter")
+
+
+def log_in(page: Page, url: str, token: str) -> None:
+    page.goto(url)
+    submit(page, token)
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
+
+
+def test_shared_link_leads_through_the_login_and_logout_ends_it_on_every_node(
+    cluster: Secured, page: Page
+) -> None:
+    a, b, c = map(cluster.url, "abc")
+    page.goto(a + INSTANCE)
+    submit(page, "wrong")
+    expect(page.locator("main").get_by_role("alert")).to_contain_text("The token is unknown")
+    assert faults_of(page) == []
+    submit(page, f"WAYPOST={cluster.admin}")
+    expect(page.locator("h1")).to_contain_text("orders-1")
+    expect(page.locator("header")).to_contain_text("ann")
+
+    (cookie,) = page.context.cookies()
+    assert (cookie["httpOnly"], cookie["secure"], cookie["sameSite"]) == (True, True, "Strict")
+    assert cookie["name"].startswith("__Host-")
+    stored = page.evaluate("JSON.stringify([document.cookie, localStorage, sessionStorage])")
+    assert cluster.admin.partition("@")[0] not in stored + cookie["value"]
+    copied = CONSOLE | {"Cookie": f"{cookie['name']}={cookie['value']}"}
+
+    def status_at(url: str) -> int:
+        return httpx2.get(
+            f"{url}api/v1/audit", headers=copied, verify=False, timeout=30
+        ).status_code
+
+    other = page.context.new_page()
+    other.goto(b + INSTANCE)
+    expect(other.locator("h1")).to_contain_text("orders-1")
+    assert [*map(status_at, (a, b, c))] == [200] * 3
+
+    page.get_by_role("button", name="Log out").click()
+    expect(page.locator("main")).to_contain_text("You have logged out")
+    expect(other.locator("main")).to_contain_text("Your session has ended")
+    assert page.context.cookies() == []
+    cluster.run("audit", "--compare")  # Every node applies the log before it responds.
+    assert [*map(status_at, (a, b, c))] == [401] * 3
+    assert '"log-out"' in cluster.run("audit", "--by", "ann")
+
+
+def test_session_follows_grants_and_ends_with_a_revocation(cluster: Secured, page: Page) -> None:
+    log_in(page, cluster.url("b") + "#/access", cluster.allow("bob", "--viewer"))
+    expect(page.locator("main")).to_contain_text("view everything")
+    cluster.run("allow", "bob", "--resolve", "orders", "--replace")
+    page.reload()
+    expect(page.locator("main")).to_contain_text("only an admin or a viewer")
+    cluster.run("revoke", "bob", "--yes")
+    expect(page.locator("main")).to_contain_text("Your session has ended")
+    expect(page.locator("header")).not_to_contain_text("bob")
+
+
+def test_session_ends_when_its_token_expires(cluster: Secured, page: Page) -> None:
+    log_in(page, cluster.url("c") + INSTANCE, cluster.allow("eve", "--viewer"))
+    newer = json.loads(cluster.run("rotate", "eve", "--old", "1s"))["waypost"]
+    expect(page.locator("main")).to_contain_text("Your session has ended")
+    submit(page, newer)
+    expect(page.locator("h1")).to_contain_text("orders-1")
+
+
+def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page) -> None:
+    origin = f"http://{cluster.nodes['a'].http}"
+    page.route("**", lambda route: route.abort())
+    page.route(
+        f"{origin}/below/**",
+        lambda route: route.continue_(url=route.request.url.replace("/below", "")),
+    )
+    page.goto(f"{origin}/below/api/v1/services")
+    page.get_by_role("link", name="Open the console").click()
+    submit(page, cluster.allow("vic", "--viewer"))
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
+    refused: list[str] = []
+    page.on("response", lambda each: each.status in (401, 403) and refused.append(each.url))
+    for view in VIEWS:
+        page.goto(f"{origin}/below/#/{view}")
+        expect(page.locator("main h1")).to_be_visible()
+    assert refused == []
+
+
+def test_page_on_another_port_can_neither_use_a_session_nor_log_in(
+    cluster: Secured, page: Page
+) -> None:
+    """Another port is the same site, so the browser does attach a SameSite=Strict cookie."""
+
+    class Blank(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.send_header("content-type", "text/html")
+            self.end_headers()
+
+    url, attacker = f"http://{cluster.nodes['a'].http}/", cluster.allow("mallory", "--viewer")
+    log_in(page, url, cluster.admin)
+    cookies = page.context.cookies()
+    attacks = {
+        "api/v1/services/orders/instances/orders-1/drain": {"deadline": 0},
+        "api/v1/session": {"token": attacker},
+    }
+    with ThreadingHTTPServer(("127.0.0.1", 0), Blank) as hostile:
+        threading.Thread(target=hostile.serve_forever, daemon=True).start()
+        page.goto(f"http://127.0.0.1:{hostile.server_port}/")
+        hostile.shutdown()
+    post = """([url, body, more]) =>
+        fetch(url, { method: "POST", credentials: "include", body, ...more })
+        .then(() => "sent", () => "blocked")"""
+    for path, body in attacks.items():
+        request = [url + path, json.dumps(body)]
+        assert page.evaluate(post, [*request, {"mode": "no-cors"}]) == "sent"
+        assert page.evaluate(post, [*request, {"headers": CONSOLE}]) == "blocked"
+
+    assert page.context.cookies() == cookies
+    orders = httpx2.get(f"{url}api/v1/services/orders", headers=cluster.bearer, timeout=30)
+    assert [each["health"] for each in orders.json()["instances"]] == ["passing"]
+
+
+def test_plain_http_page_has_no_form_and_links_to_https(cluster: Secured, page: Page) -> None:
+    page.goto(f"http://{cluster.nodes['a'].http}/{INSTANCE}".replace("127.0.0.1", "registry.test"))
+    expect(page.locator("main")).to_contain_text("Logging in requires HTTPS")
+    expect(page.locator("input")).to_have_count(0)
+    page.get_by_role("link", name="Open this page over HTTPS").click()
+    submit(page, cluster.admin)
+    expect(page.locator("h1")).to_contain_text("orders-1")
+
+
+def test_ui_command_works_in_several_tabs_of_one_browser(
+    cluster: Secured, browser: Browser, page: Page
+) -> None:
+    with ThreadPoolExecutor(1) as thread:  # Playwright runs an event loop in this thread.
+        registry = thread.submit(RegistryHttp, cluster.admin).result()
+    with PageServer(0, registry) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        for url in (proxy.link, proxy.link, f"http://{proxy.host}/{INSTANCE}"):
+            tab = page.context.new_page()
+            tab.goto(url)
+            expect(tab.locator("main")).to_contain_text("orders")
+            expect(tab.locator("header")).to_contain_text("ann")
+            tab.close()
+        with browser.new_page() as stranger:
+            stranger.goto(proxy.link)
+            expect(stranger.locator("main")).to_contain_text("Run 'waypost ui' again")
+        proxy.shutdown()
+
+
+def test_session_survives_a_restart_and_login_needs_no_quorum(cluster: Secured, page: Page) -> None:
+    a, b, c = cluster.nodes.values()
+    log_in(page, cluster.url("a"), cluster.admin)
+    page.goto("about:blank")
+    for node in (c, b, a):
+        node.stop()
+    try:
+        a.begin()
+        a.wait_ready()
+        page.goto(cluster.url("a"))
+        expect(page.locator("#alarm")).to_contain_text("Writes are unavailable")
+        with page.expect_event("dialog") as warning:
+            page.get_by_role("button", name="Log out").click()
+        assert "the session stays valid" in warning.value.message
+        warning.value.accept()
+        submit(page, cluster.admin)
+        expect(page.locator("#alarm")).to_contain_text("Writes are unavailable")
+    finally:
+        for node in (b, c):
+            node.begin()
+        for node in (b, c):
+            node.wait_ready()
