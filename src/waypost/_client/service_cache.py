@@ -139,7 +139,7 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
     """Return ``new``, with the rule of an earlier entry if it has no information of its own."""
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
-    return msgspec.structs.replace(new, rule=old.rule, is_rule_known=old.is_rule_known)
+    return msgspec.structs.replace(new, rule=old.rule)
 
 
 _encode = msgspec.msgpack.Encoder().encode

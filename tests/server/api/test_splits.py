@@ -214,3 +214,11 @@ async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: Mou
         with pytest.raises(Rejected, match="cluster upgrade"):
             await registry.split("orders", SHARES)
     await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
+
+
+async def test_rule_of_a_service_without_instances_does_not_make_it_missing(
+    server: Mounted,
+) -> None:
+    await server.registry.routing.set_split("orders", SHARES)
+
+    assert (await server.request("/api/v1/overview")).json()["matching"] == 0

@@ -7,10 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.commands import Command, Deregister, LogBatch, Register
+from waypost._protocol.commands import Command, Deregister, LogBatch, Register, SetRouting
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import Records
+from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Watches
@@ -25,6 +27,7 @@ class Reader:
         self.view: dict[tuple[str, str], str] = {}
         self.revisions: list[int] = []
         self.notifications = 0
+        self.rerouted: list[str] = []
 
     def send_snapshot(self, revision: int, records: Records) -> None:
         self.notifications += 1
@@ -33,6 +36,7 @@ class Reader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         self.notifications += 1
+        self.rerouted += batch.rerouted
         for change in batch.changes:
             instance = change.record.instance
             if change.kind == "down":
@@ -53,7 +57,7 @@ class World:
     def apply(self, *commands: Command) -> None:
         index = self.catalog.revision + 1
         applied = apply_entry(self.catalog, index, LogBatch(index, [list(commands)]))
-        self.watches.publish(applied.entry)
+        self.watches.publish(applied.entry, applied.rerouted)
 
     def state(self, service: str) -> dict[tuple[str, str], str]:
         names = self.catalog.service_names() if service == ALL else [service]
@@ -352,3 +356,25 @@ def test_long_history_of_a_small_service_is_replaced_by_a_snapshot() -> None:
 
     assert reader.view == world.state("orders")
     assert reader.notifications == 1
+
+
+@pytest.mark.parametrize("way", ["at once", "slow", "restored"])
+def test_rule_change_reaches_only_the_watchers_of_its_service(way: str) -> None:
+    world, readers = World(), {name: Reader() for name in ("orders", "pay", ALL)}
+    world.apply(register("orders", 1), register("pay", 1))
+    watchers = [world.watches.begin(*each, 0, confirms=False) for each in readers.items()]
+    command = SetRouting("orders", RoutingRule({"1": 100.0}))
+
+    if way == "restored":
+        catalog = load(dump(world.catalog))
+        apply_entry(catalog, 2, LogBatch(2, [[command]]))
+        world.watches.replace(load(dump(catalog)))
+    else:
+        for reader in readers.values():
+            reader.is_slow = way == "slow"
+        world.apply(command)
+        for watcher, reader in zip(watchers, readers.values(), strict=True):
+            reader.is_slow = False
+            world.watches.catch_up(watcher)
+
+    assert [reader.rerouted for reader in readers.values()] == [["orders"], [], ["orders"]]

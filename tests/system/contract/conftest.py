@@ -4,10 +4,11 @@ import itertools
 from collections.abc import Iterator
 
 import pytest
-from tests.system.contract.clusters import Cluster
+from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ENGINES, Engine, params
 
 from waypost._consensus.core.settings import Settings
+from waypost._protocol.versions import NEWEST
 
 CALM = Settings(election=1_000_000_000, heartbeat=100_000_000)
 """Nobody is lost there, and whoever else uses this machine should not make it seem so."""
@@ -64,5 +65,8 @@ def service() -> str:
 def _opened(engine: Engine, paths: pytest.TempPathFactory, settings: Settings) -> Iterator[Cluster]:
     cluster = Cluster(engine, paths.mktemp(str(engine)), settings)
     cluster.run(cluster.start())
+    # A new cluster commits its version just after it has started.
+    nodes = [server.node for server in cluster.up.values()]
+    cluster.run(until(lambda: all(node.catalog.version == NEWEST for node in nodes)))
     yield cluster
     cluster.close()

@@ -1,20 +1,101 @@
-"""A routing rule is replicated, and reaches the consumers at every node."""
+"""A routing rule is replicated and durable, and reaches the consumers at every node."""
+
+import asyncio
+from pathlib import Path
 
 from tests.system.contract.clusters import Cluster, until
+from tests.system.contract.engines import KEEPING, OUTLIVING, on
+
+import waypost
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.wire import Inspect
+from waypost._server.app import Server
+from waypost._server.cluster.restore import restore
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+
+SHARES = {"1": 95.0, "2": 5.0}
+
+
+def shares_of(watch: waypost.Watch) -> dict[str, float] | None:
+    rule = watch._queue.live_view.rule
+    return None if rule is None else rule.shares
 
 
 async def test_consumers_at_every_node_follow_the_rule(cluster: Cluster, service: str) -> None:
-    routing = cluster.up[cluster.names[0]].registry.routing
-    await routing.set_split(service, {"1": 95, "2": 5})
     for name in cluster.names:
-        await cluster.up[name].node.barrier()
-        async with cluster.client(name) as consumer, consumer.watch(service) as watch:
-            await watch.ready()
-            view = watch._queue.live_view
-            assert view.rule is not None
-            assert view.rule.shares == {"1": 95, "2": 5}
+        async with cluster.client(name) as client:
+            await client.split(service, SHARES)
+            assert [each.shares for each in (await client.splits(service)).splits] == [SHARES]
+            async with client.watch(service) as watch:
+                await watch.ready()
+                assert shares_of(watch) == SHARES
 
-            await routing.clear(service)
-            await until(lambda: view.rule is None)  # noqa: B023
-            await routing.set_split(service, {"1": 95, "2": 5})
-            await until(lambda: view.rule is not None)  # noqa: B023
+                await cluster.up[cluster.after(name)].registry.routing.clear(service)
+                await until(lambda: shares_of(watch) is None)
+                await client.remove_split(service)
+
+
+async def test_every_node_has_the_same_history(cluster: Cluster, service: str) -> None:
+    rollout = Rollout("2", {"1": 100}, (5, 100), 1_000, state="completed", step=1)
+    for name in cluster.names:
+        async with cluster.client(name) as client:
+            await client.split(service, SHARES)
+        await cluster.up[name].registry.routing.write(
+            service, RoutingRule({"2": 100}, False, rollout)
+        )
+
+    pages = []
+    for server in cluster.up.values():
+        await server.node.barrier()
+        pages.append(await server.registry.diagnostics.history(Inspect("history", service)))
+
+    assert [each.protocol for each in pages[0].splits] == ["", "native"] * len(cluster.names)
+    assert pages == [pages[0]] * len(pages)
+
+
+@on(OUTLIVING)
+async def test_consumer_follows_the_rule_after_its_node_fails(rough: Cluster, service: str) -> None:
+    lost = rough.caretaker()
+    async with rough.client(lost) as client, client.watch(service) as watch:
+        await client.split(service, SHARES)
+        await until(lambda: shares_of(watch) == SHARES)
+
+        await rough.kill(lost)
+        await rough.led()
+        await rough.up[rough.after(lost)].registry.routing.set_split(service, {"2": 100})
+        await rough.start(lost)
+
+        await until(lambda: shares_of(watch) == {"2": 100})
+
+
+@on(KEEPING)
+async def test_rule_survives_a_crash_of_all_nodes(rough: Cluster, service: str) -> None:
+    revision = await rough.up[rough.names[0]].registry.routing.set_split(service, SHARES)
+
+    await rough.kill(*rough.names)
+    await rough.start()
+
+    for server in rough.up.values():
+        await server.node.barrier()
+        assert server.registry.routing.get(service) == RoutingRule(SHARES, revision=revision)
+
+
+async def test_rule_survives_backup_and_restore(
+    cluster: Cluster, service: str, tmp_path: Path
+) -> None:
+    registry, file = cluster.up[cluster.names[0]].registry, tmp_path / "backup"
+    revision = await registry.routing.set_split(service, SHARES)
+    _, chunks = await registry.backup("linearizable")
+    file.write_bytes(b"".join(chunks))
+    await asyncio.to_thread(restore, file, tmp_path / "data", name="r")
+
+    node = NodeConfig(name="r", data_dir=str(tmp_path / "data"))
+    restored = Server(ServerConfig(node=node, native_port=0, http_port=None))
+    await restored.start()
+    try:
+        assert restored.registry.routing.get(service) == RoutingRule(SHARES, revision=revision)
+        history = await restored.registry.diagnostics.history(Inspect("history", service))
+        assert [each.revision for each in history.splits] == [revision]
+    finally:
+        await restored.stop()
