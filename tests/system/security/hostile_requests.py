@@ -38,6 +38,7 @@ from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
 GRANTS: dict[str, Any] = {
     "register": ("odd*",),
+    "operate": ("odd*",),
     "keys": ("odd/", "nacos/public/odd/"),
     "agent": ("odd*",),
 }
@@ -479,9 +480,9 @@ DNS: dict[type, list[str]] = {
 
 DENIED = {
     *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
+    "GET /api/v1/cluster",
     *("PUT /v1/agent/maintenance", "PUT /v1/event/fire/{rest}"),
     *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
-    "GET /api/v1/calls/{service}",
     *("command PutNode", "command DropNode"),
     *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS)),
     *(f"native {kind}" for kind in (wire.AUDIT, wire.SIGHTINGS)),

@@ -35,7 +35,7 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
         return Refused(
             Rejected.code,
             f"A rollout of version {rollout.version} controls the split of {service!r}. Wait for "
-            "it to end, or abort it.",
+            f"it to end, or run 'waypost rollout abort {service}'.",
         )
     if rule is None:
         if rules.pop(service, None) is None:
