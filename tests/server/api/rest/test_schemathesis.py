@@ -42,6 +42,8 @@ SCHEMA = (
     # No schema says which texts are moments, or keys.
     .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
     .exclude(path="/api/v1/keys", method="POST")
+    # A schema cannot require that shares add up to 100, or that steps increase.
+    .exclude(path_regex="/(split|rollout)$", method="PUT")
 )
 SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
 
