@@ -24,6 +24,7 @@ blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
 calls     the CPU overhead of calling a service by name, for each client library
+traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
 startup   the CPU time and memory of a process's first call by name
 console   history queries and the web console on a large registry (requires Chromium)
 
@@ -60,6 +61,7 @@ NAMES = (
     "blocking_queries",
     "micro",
     "calls",
+    "traffic",
     "startup",
     "console",
 )

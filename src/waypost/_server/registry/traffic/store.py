@@ -197,6 +197,8 @@ class TrafficStore:
             slot.began_s = min(slot.began_s, from_s)
             slot.is_partial |= not by_version.keys() <= service.versions.keys()
             _add_totals(opened, slot, reporter, by_version, share)
+            if not slot.reported:  # The service may have no figures to mark as partial.
+                self.dropped_at = max(self.dropped_at, number)
             weight = service.verdict.weights.get(reporter.identity, 1.0)
             latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
             _add_instances(
@@ -246,7 +248,7 @@ class TrafficStore:
         """Evict a service of the identity that has the most, if the store is full."""
         if self._series + count <= SERIES_MAX:
             return True
-        self.dropped_at = self.end
+        self.dropped_at = max(self.dropped_at, self.end)
         largest = max(self._owned.values(), key=len)
         name = next(iter(largest))
         is_smaller = len(self._owned.get(identity, ())) + 1 < len(largest)

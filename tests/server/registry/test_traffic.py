@@ -1,0 +1,300 @@
+"""How a node aggregates traffic reports: rates, caps, limits and pacing."""
+
+import asyncio
+import random
+from collections.abc import Mapping
+from typing import Any, cast
+
+import pytest
+
+from waypost._protocol.diagnostics import ServiceTraffic, TrafficSummary
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport, bucket_of
+from waypost._server.registry.traffic import reports, store, views
+from waypost._server.registry.traffic.reports import Traffic, validate_report
+from waypost.errors import Invalid, Overloaded
+from waypost.model import Instance, Record
+
+EPOCH_S = 1_800_000_000
+
+
+def counts(requests: int, errors: int = 0, ms: float = 10) -> Counts:
+    served = requests - errors
+    return Counts(requests, errors, {bucket_of(int(ms * 1e6)): served} if served else {})
+
+
+class Lab:
+    """A node's traffic on a fake clock. Every service has one instance per version."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.versions = ["1", "2"]
+        self.traffic = Traffic(
+            lambda: cast("Any", self),
+            lambda: round(self.now_s * 1e9),
+            lambda: round((EPOCH_S + self.now_s) * 1000),
+            is_collected=True,
+        )
+
+    def service(self, name: str) -> dict[str, Record] | None:
+        instances = (Instance(name, f"i-{v}", "127.1.0.1", 1, version=v) for v in self.versions)
+        records = {each.id: Record(each, "passing", 0, "", False, "", 1) for each in instances}
+        return None if name == "unknown" else records
+
+    def report(
+        self,
+        identity: str,
+        given: Counts | Mapping[str, Counts],
+        service: str = "orders",
+        s: float = 5,
+    ) -> None:
+        by_version = {"1": given} if isinstance(given, Counts) else given
+        rows = [InstanceCounts(f"i-{v}", v, each) for v, each in by_version.items()]
+        self.traffic.report(identity, TrafficReport(identity, round(s * 1000), {service: rows}))
+
+    async def wait(self, seconds: float) -> None:
+        self.now_s += seconds
+        self.traffic.tick()
+        await asyncio.gather(*asyncio.all_tasks() & {cast("Any", self.traffic._closing)})
+
+    async def run(self, rounds: int = 12, **given: Counts | Mapping[str, Counts]) -> ServiceTraffic:
+        """Let each identity send the same report every five seconds."""
+        for _ in range(rounds):
+            await self.wait(5)
+            for identity, each in given.items():
+                self.report(identity, each)
+        return await self.read()
+
+    async def read(self, service: str = "orders") -> ServiceTraffic:
+        return await views.service_traffic(self.traffic, service, lambda name: name)
+
+
+def now(traffic: ServiceTraffic) -> TrafficSummary:
+    assert traffic.current is not None
+    return traffic.current
+
+
+@pytest.mark.parametrize("phase_s", [0.0, 0.01, 2.5, 4.99])
+async def test_rate_is_steady_whenever_it_is_reported_or_read(phase_s: float) -> None:
+    lab, rng, rates = Lab(), random.Random(1), list[float]()
+    await lab.wait(phase_s)
+    for _ in range(30):
+        await lab.wait(early_s := rng.uniform(0, 4))
+        if summary := lab.traffic.store.summary("orders"):
+            rates.append(summary.rate)
+        await lab.wait(rest_s := rng.uniform(4.8, 5.2) - early_s)
+        period_s = early_s + rest_s
+        lab.report("shop", counts(round(2_000 * period_s)), s=period_s)
+
+    assert len(rates) > 24
+    assert rates == pytest.approx([2_000] * len(rates), rel=0.002)
+    series = [rate for rate in (await lab.read()).series.rate if rate][1:]
+    assert series == pytest.approx([2_000] * len(series), rel=0.002)
+
+
+async def test_figures_by_version_instance_and_consumer() -> None:
+    seen = await Lab().run(shop={"1": counts(900), "2": counts(100, 20, ms=50)})
+
+    assert (now(seen).rate, now(seen).error_rate, now(seen).requests) == (200, 0.02, 6_000)
+    assert now(seen).p50_ms == pytest.approx(10, rel=0.26)
+    assert now(seen).p99_ms == pytest.approx(50, rel=0.26)
+    assert [(v.version, v.series.rate[-1], v.series.error_rate[-1]) for v in seen.versions] == [
+        ("1", 180, 0),
+        ("2", 20, 0.2),
+    ]
+    assert [(i.id, i.current.rate) for i in seen.instances] == [("i-1", 180), ("i-2", 20)]
+    assert [(c.consumer, c.current.rate) for c in seen.consumers or ()] == [("shop", 200)]
+    assert seen.series.rate[-6:] == [None, 200, 200, 200, 200, 200]
+    assert seen.start_ms + seen.step_ms * (len(seen.series.rate) - 5) == EPOCH_S * 1000
+
+
+async def test_figures_are_null_without_reports_and_expire_after_an_hour() -> None:
+    lab = Lab()
+    await lab.run(shop=counts(50))
+
+    await lab.wait(60)
+    seen = await lab.read()
+    assert (seen.current, seen.instances, seen.series.rate[-1]) == (None, [], None)
+    assert 10 in seen.series.rate
+
+    await lab.wait(3_600)
+    assert not any((await lab.read()).series.rate)
+    assert not lab.traffic.store.services
+
+
+async def test_report_of_a_long_stall_is_no_spike() -> None:
+    lab = Lab()
+    await lab.wait(300)
+    lab.report("shop", counts(30_000), s=300)
+    await lab.wait(20)
+
+    assert {rate for rate in (await lab.read()).series.rate if rate} == {100}
+
+
+async def test_unregistered_names_are_ignored_but_a_crashed_version_still_counts() -> None:
+    lab, seen = Lab(), list[tuple[str, list[str]]]()
+    lab.traffic.on_counts.append(lambda _, name, by_version: seen.append((name, list(by_version))))
+    await lab.wait(5)
+    lab.report("shop", counts(5), "unknown")
+    lab.report("shop", {"2": counts(5), "invented": counts(5)})
+    lab.versions.remove("2")
+    lab.report("shop", {"2": counts(5, 5)})
+    await lab.wait(20)
+
+    assert seen == [("orders", ["2"])] * 2
+    traffic = await lab.read()
+    assert (now(traffic).requests, now(traffic).errors) == (10, 5)
+    assert [(each.id, each.current.requests) for each in traffic.instances] == [("i-2", 5)]
+
+
+@pytest.mark.parametrize(
+    "lie", [counts(10**7, 10**7), counts(10**7, 10**6), counts(10**7, ms=0.1, errors=10**7 // 2)]
+)
+async def test_one_identity_cannot_fake_errors_against_the_others(lie: Counts) -> None:
+    seen = await Lab().run(a=counts(500), b=counts(500, 2), liar=lie)
+
+    assert now(seen).error_rate < 0.013
+    assert now(seen).rate == pytest.approx(202)
+    assert now(seen).is_disputed
+    assert [row.consumer for row in seen.consumers or () if row.is_capped] == ["liar"]
+    assert seen.instances[0].current.error_rate < 0.013
+
+
+async def test_one_identity_cannot_hide_the_errors_of_the_others() -> None:
+    seen = await Lab().run(a=counts(500, 100), b=counts(500, 110), liar=counts(10**7))
+
+    assert now(seen).error_rate == pytest.approx(0.21, abs=0.01)
+
+
+@pytest.mark.parametrize("ms", [0.5, 5_000])
+async def test_one_identity_cannot_fake_the_latency(ms: float) -> None:
+    seen = await Lab().run(a=counts(500), b=counts(500), liar=counts(10**7, ms=ms))
+
+    assert (now(seen).p50_ms, now(seen).p99_ms) == pytest.approx((10, 10), rel=0.26)
+    assert now(seen).is_disputed
+
+
+async def test_one_identity_cannot_blame_one_version() -> None:
+    honest = {"1": counts(450), "2": counts(50)}
+    seen = await Lab().run(a=honest, b=honest, liar={"1": counts(10**6), "2": counts(10**4, 10**4)})
+
+    assert seen.versions[1].series.error_rate[-1] == pytest.approx(0.01, abs=0.001)
+
+
+@pytest.mark.parametrize(
+    ("others", "error_rate", "is_disputed"),
+    [
+        ({"small": counts(100, 5)}, 0.05, False),
+        ({"small": counts(100, 100)}, 0.0595, True),
+        ({"small": counts(90, 5), "tiny": counts(10)}, 0.05, False),
+    ],
+)
+async def test_gateway_with_most_calls_counts_in_full(
+    others: dict[str, Counts], error_rate: float, is_disputed: bool
+) -> None:
+    seen = await Lab().run(12, gateway=counts(9_900, 495), **others)
+
+    assert (now(seen).rate, now(seen).error_rate) == (2_000, error_rate)
+    assert now(seen).is_disputed == is_disputed
+
+
+async def test_outvoted_consumer_keeps_its_own_row_and_its_uncapped_counts() -> None:
+    lab, uncapped = Lab(), dict[str, Counts]()
+    lab.traffic.on_counts.append(lambda identity, _, some: uncapped.update({identity: some["1"]}))
+
+    seen = await lab.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))
+
+    row = (seen.consumers or [])[-1]
+    assert (row.consumer, row.current.rate, row.current.error_rate) == ("unlucky", 100, 0.5)
+    assert uncapped["unlucky"] == counts(500, 250)
+
+
+async def test_full_store_evicts_from_the_largest_identity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "SERIES_MAX", 20)
+    lab = Lab()
+    await lab.wait(5)
+    lab.report("early", counts(5), "first")
+    for number in range(100):
+        lab.report("greedy", counts(5), f"s-{number}")
+    lab.report("late", counts(5), "last")
+    await lab.wait(20)
+
+    listed = await views.traffic_list(lab.traffic, lambda _: True)
+    assert {"first", "last"} < set(listed.services)
+    assert len(listed.services) == 10
+    assert listed.is_partial
+    assert (await lab.read("s-99")).is_partial
+
+
+async def test_rows_of_one_identity_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "ROWS_MAX", 20)
+    lab = Lab()
+    await lab.wait(5)
+    for number in range(100):
+        lab.report("greedy", counts(5), f"s-{number}")
+    lab.report("late", counts(5))
+    await lab.wait(20)
+
+    seen = await lab.read()
+    assert (len(seen.instances), now(seen).requests, seen.is_partial) == (1, 5, False)
+    assert now(await lab.read("s-9")).is_partial
+    assert (await lab.read("s-99")).is_partial
+
+
+async def test_new_version_replaces_the_oldest_idle_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "VERSIONS_MAX", 2)
+    lab = Lab()
+    lab.versions.append("3")
+    seen = await lab.run(shop=dict.fromkeys("123", counts(5)))
+    assert ([each.version for each in seen.versions], now(seen).rate) == (["1", "2"], 3)
+    assert seen.is_partial
+
+    seen = await lab.run(24, shop=dict.fromkeys("23", counts(5)))
+    assert [each.version for each in seen.versions] == ["2", "3"]
+    assert not seen.is_partial
+
+
+async def test_reports_slow_down_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reports, "ROWS_PER_S", 5)
+    lab = Lab()
+    await lab.run(3, **dict.fromkeys("abcdefghijklmnop", counts(5)))
+    assert lab.traffic.interval_ms == 15_000
+
+    await lab.run()
+    assert lab.traffic.interval_ms == 5_000
+
+
+async def test_flood_is_rejected_for_its_identity_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reports, "ROWS_PER_SLOT_MAX", 100)
+    lab = Lab()
+    await lab.wait(5)
+    for _ in range(6):
+        lab.report("flood", counts(1))
+
+    with pytest.raises(Overloaded):
+        lab.report("flood", counts(1))
+    lab.report("shop", counts(1))
+
+    await lab.wait(20)
+    assert now(await lab.read()).is_partial
+    lab.report("flood", counts(1))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [Counts(0)],
+        [Counts(2**63)],
+        [Counts(1, 2)],
+        [Counts(1, -1)],
+        [Counts(2, 1, {1: 2})],
+        [Counts(2, 0, {1: 5, 2: -3})],
+        [Counts(1, 0, {64: 1})],
+        [Counts(1, 0, {-1: 1})],
+        [Counts(1)] * 201,
+    ],
+)
+def test_inconsistent_or_large_report_is_invalid(rows: list[Counts]) -> None:
+    report = TrafficReport("shop", 5_000, {"orders": [InstanceCounts("i", "", c) for c in rows]})
+
+    with pytest.raises(Invalid):
+        validate_report(report)

@@ -1,0 +1,27 @@
+"""Every node learns the traffic of every client, on every engine."""
+
+from tests.system.contract.clusters import Cluster, until
+
+from waypost._protocol.traffic import Counts
+from waypost.model import Instance
+
+
+async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) -> None:
+    instance = Instance(service, "one", "127.1.0.1", 8000, version="1")
+    await cluster.up[cluster.names[0]].registry.register(instance, ttl_ms=0)
+    seen = {name: Counts() for name in cluster.names}
+    for name, total in seen.items():
+
+        def note(_: str, called: str, by_version: dict[str, Counts], total: Counts = total) -> None:
+            if called == service:
+                total.add(by_version["1"])
+
+        await cluster.up[name].node.barrier()
+        cluster.up[name].node.traffic.on_counts.append(note)
+
+    for name in cluster.names:
+        async with cluster.client(name) as consumer, consumer.service(service).call():
+            pass
+
+    await until(lambda: all(total.requests >= len(seen) for total in seen.values()))
+    assert {total.requests for total in seen.values()} == {len(seen)}
