@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import grpc
@@ -50,9 +51,9 @@ class Secured:
         assert done.code == 0, done
         return done.out
 
-    def register(self, service: str, port: int) -> None:
+    def register(self, service: str, port: int, *more: str) -> None:
         where = ("--id", f"{service}-1", "--host", "127.0.0.1", "--port", str(port), "--ttl", "0")
-        assert self.world.run("register", service, *where, server=self._deploy).code == 0
+        assert self.world.run("register", service, *where, *more, server=self._deploy).code == 0
 
 
 @pytest.fixture
@@ -149,6 +150,30 @@ def test_grpc_has_a_certificate_that_stands_for_its_token(
         stream(registry, folder / "private_key.pem", folder / "certificate.pem")
         == "UNAUTHENTICATED"
     )
+
+
+@pytest.mark.timeout(300)
+def test_grpc_follows_a_split_to_one_percentage_point(
+    registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = ("--tls", str(tmp_path / "tls"), "--server", registry.node.addresses["xds_tls"])
+    made = registry.world.run("xds-bootstrap", *options, server=registry.line)
+    monkeypatch.setenv("GRPC_XDS_BOOTSTRAP_CONFIG", made.out)
+    command = [sys.executable, str(Path(__file__).parent / "xds/grpc_client.py"), "xds:///web"]
+    with ExitStack() as stack:
+        for name, version in (("old", "1"), ("new-1", "2"), ("new-2", "2")):
+            stack.callback((provider := Provider(name)).stop)
+            registry.register("web", provider.grpc_port, "--id", name, "--version", version)
+        split = registry.node.registry.routing.set_split("web", {"1": 95, "2": 5})
+        registry.thread.submit(split).result()
+        client = stack.enter_context(Client(tmp_path / "grpc", command))
+        eventually(lambda: set(client.command("200")) == {"old", "new-1", "new-2"}, client.log)
+
+        counts = client.command("20000")
+
+    print(counts)
+    assert set(counts) == {"old", "new-1", "new-2"}
+    assert counts["old"] == pytest.approx(19_000, abs=200)
 
 
 def test_the_same_port_of_xds_takes_a_token_or_a_certificate_of_the_users_own(

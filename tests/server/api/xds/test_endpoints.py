@@ -68,7 +68,10 @@ def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
         record("d", "10.0.0.4", weight=2, zone="south"),
     ]
 
-    received = [(each.zone, each.sub_zone, each.weight) for each in at_once(localities_of(records))]
+    received = [
+        (each.zone, each.sub_zone, each.weight)
+        for each in at_once(localities_of(at_once(endpoints_of(records))))
+    ]
 
     assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
 
@@ -103,7 +106,7 @@ records_of = st.lists(
 
 @given(records_of, st.randoms(use_true_random=False))
 def test_localities_are_valid_for_every_client(records: list[Record], rng: random.Random) -> None:
-    localities = at_once(localities_of(records))
+    localities = at_once(localities_of(at_once(endpoints_of(records))))
 
     received = [endpoint for locality in localities for endpoint in locality.endpoints]
     addresses = [(endpoint.host, endpoint.port) for endpoint in received]
@@ -118,7 +121,7 @@ def test_localities_are_valid_for_every_client(records: list[Record], rng: rando
     assert healthy == {(host, port) for host, port in usable if host}
 
     shuffled = rng.sample(records, len(records))
-    assert at_once(localities_of(shuffled)) == localities
+    assert at_once(localities_of(at_once(endpoints_of(shuffled)))) == localities
 
 
 def test_the_weights_of_a_hundred_thousand_fit() -> None:
@@ -127,7 +130,7 @@ def test_the_weights_of_a_hundred_thousand_fit() -> None:
         for n in range(100_000)
     ]
 
-    (locality,) = at_once(localities_of(records))
+    (locality,) = at_once(localities_of(at_once(endpoints_of(records))))
 
     assert locality.weight < 2**32
     assert {endpoint.weight for endpoint in locality.endpoints} == {42_949}

@@ -16,9 +16,18 @@ from tests.server.api.xds.records import record
 
 from waypost._server.api.xds.delta import DeltaRequest
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
-from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, encode_resource
+from waypost._server.api.xds.resources import (
+    CDS,
+    EDS,
+    IN_ORDER,
+    LDS,
+    RDS,
+    assignments_of,
+    encode_resource,
+)
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response
+from waypost._server.registry.chunking import at_once
 from waypost.errors import Invalid
 
 CLASSES: dict[str, Any] = {
@@ -35,7 +44,7 @@ RECORDS = [
 
 
 def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
-    resource = encode_resource(kind, name, service, RECORDS)
+    resource = encode_resource(kind, name, service, at_once(assignments_of(RECORDS, None)))
     response = discovery_pb2.DiscoveryResponse.FromString(
         b"".join(encode_sotw(Response(kind, "1", [resource]), "v"))
     )
@@ -96,7 +105,9 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
 
 
 def test_no_zone_is_a_locality_without_names_and_not_none() -> None:
-    resource = encode_resource(EDS, "orders", "orders", [record("a")])
+    resource = encode_resource(
+        EDS, "orders", "orders", at_once(assignments_of([record("a")], None))
+    )
     assignment = endpoint_pb2.ClusterLoadAssignment.FromString(
         discovery_pb2.DiscoveryResponse.FromString(
             b"".join(encode_sotw(Response(EDS, "1", [resource]), "v"))
@@ -111,7 +122,7 @@ def test_no_zone_is_a_locality_without_names_and_not_none() -> None:
 @pytest.mark.parametrize("kind", IN_ORDER)
 def test_a_version_is_that_of_the_content(kind: str) -> None:
     versions = {
-        encode_resource(kind, "orders", "orders", records).version
+        encode_resource(kind, "orders", "orders", at_once(assignments_of(records, None))).version
         for records in (RECORDS, RECORDS[::-1], RECORDS[:1])
     }
 
@@ -120,9 +131,9 @@ def test_a_version_is_that_of_the_content(kind: str) -> None:
 
 def test_responses_are_read_as_they_were_meant() -> None:
     # Lengths around those at which a length takes one byte more.
-    some = [encode_resource(RDS, "o" * n, "orders", ()) for n in (1, 30, 63)]
+    some = [encode_resource(RDS, "o" * n, "orders") for n in (1, 30, 63)]
     many = [record(f"i{n}", f"10.0.{n >> 8}.{n & 255}") for n in range(1_000)]
-    some.append(encode_resource(EDS, "orders", "orders", many))
+    some.append(encode_resource(EDS, "orders", "orders", at_once(assignments_of(many, None))))
 
     whole = discovery_pb2.DiscoveryResponse.FromString(
         b"".join(encode_sotw(Response(RDS, "7", some), "c.12"))

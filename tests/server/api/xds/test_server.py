@@ -253,7 +253,9 @@ def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) 
 
 def test_only_so_many_names_of_a_service_are_kept() -> None:
     records = {"a": record("a")}
-    cache = ResourceCache(lambda: cast("Any", SimpleNamespace(service=lambda _: records)))
+    cache = ResourceCache(
+        lambda: cast("Any", SimpleNamespace(routing=lambda _: None, service=lambda _: records))
+    )
 
     for port in range(1_000):
         found = cache.find(EDS, f"orders:{port}")

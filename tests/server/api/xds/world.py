@@ -3,7 +3,7 @@
 from collections import deque
 
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
-from waypost._server.api.xds.names import name_of, service_of
+from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
 from waypost._server.api.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 from waypost._server.api.xds.stream import Response
@@ -17,19 +17,26 @@ class World:
     def __init__(self, *services: str) -> None:
         self.services = dict.fromkeys(services, 1)
         self.size = 1
+        self.pinned: list[str] = []
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         service = service_of(name)
         if not service:
             return None
         version = f"v{self.services.get(service, 0)}" if kind == EDS else "only"
+        if kind == RDS:
+            version += "".join(self.pinned)
         return Resource(name, version, b"x" * self.size)
 
     def awaits_site(self, name: str) -> bool:
         return False
 
     def lists(self, name: str) -> bool:
-        return name == name_of(service_of(name)) and service_of(name) in self.services
+        is_known = is_canonical(name) and service_of(name) in self.services
+        return is_known and version_of(name) in ("", *self.pinned)
+
+    def pinned_names(self, service: str) -> list[str]:
+        return [name_of(service, each) for each in self.pinned if service in self.services]
 
     def names(self) -> list[str]:
         return [name_of(service) for service in self.services]
@@ -100,7 +107,7 @@ class Client:
         return response
 
     def wants(self, kind: Kind, name: str) -> bool:
-        is_listed = self.is_wild and kind == CDS and name == name_of(service_of(name))
+        is_listed = self.is_wild and kind == CDS and is_canonical(name)
         return is_listed or name in self.names.get(kind, {})
 
     def serve(self) -> None:

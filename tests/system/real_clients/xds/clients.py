@@ -36,7 +36,7 @@ class Caller(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def call(self, count: int) -> CallCounts: ...
+    def call(self, count: int, pin: str = "") -> CallCounts: ...
 
     def log(self) -> str: ...
 
@@ -56,9 +56,9 @@ class GrpcClient(Program):
         env = {**os.environ, "GRPC_XDS_BOOTSTRAP": str(bootstrap)}
         super().__init__(directory, [*command, target], env=env, talks=True)
 
-    def call(self, count: int) -> CallCounts:
+    def call(self, count: int, pin: str = "") -> CallCounts:
         """Make so many calls, one after the other."""
-        counts: CallCounts = self.command(str(count))
+        counts: CallCounts = self.command(f"{count} {pin}")
         return counts
 
 
@@ -99,11 +99,11 @@ class _Envoy(Program):
         command += ["--log-level", "warning", "--use-dynamic-base-id"]
         super().__init__(directory, command)
 
-    def call(self, count: int) -> CallCounts:
+    def call(self, count: int, pin: str = "") -> CallCounts:
         """Make so many requests, one after the other."""
         counts: CallCounts = {}
         for _ in range(count):
-            response = self._get(f"http://{self.address}/")
+            response = self._get(f"http://{self.address}/", pin)
             counts[response] = counts.get(response, 0) + 1
         return counts
 
@@ -116,9 +116,10 @@ class _Envoy(Program):
         return self.request_admin("/ready").startswith("LIVE")
 
     @staticmethod
-    def _get(url: str) -> str:
+    def _get(url: str, pin: str = "") -> str:
+        request = urllib.request.Request(url, headers={"waypost-version": pin} if pin else {})
         try:
-            with urllib.request.urlopen(url, timeout=5) as response:
+            with urllib.request.urlopen(request, timeout=5) as response:
                 return str(response.read().decode())
         except urllib.error.HTTPError as error:
             with error:

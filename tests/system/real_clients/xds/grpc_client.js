@@ -12,9 +12,11 @@ const method = {
 const Echo = grpc.makeGenericClientConstructor({ who: method }, "Echo");
 const client = new Echo(process.argv[2], grpc.credentials.createInsecure());
 
-const call = () => new Promise((done) => {
+const call = (version) => new Promise((done) => {
+  const metadata = new grpc.Metadata();
+  if (version) metadata.set("waypost-version", version);
   const deadline = Date.now() + 5000;
-  client.who(Buffer.alloc(0), { deadline }, (error, answer) => {
+  client.who(Buffer.alloc(0), metadata, { deadline }, (error, answer) => {
     done(error ? `${grpc.status[error.code]}: ${error.details}` : answer.toString());
   });
 });
@@ -23,8 +25,9 @@ const lines = require("readline").createInterface({ input: process.stdin });
 (async () => {
   for await (const line of lines) {
     const heard = {};
-    for (let count = Number(line); count > 0; count--) {
-      const answer = await call();
+    const [calls, version] = line.split(" ");
+    for (let count = Number(calls); count > 0; count--) {
+      const answer = await call(version);
       heard[answer] = (heard[answer] || 0) + 1;
     }
     process.stdout.write(JSON.stringify(heard) + "\n");

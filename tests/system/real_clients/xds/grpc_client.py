@@ -1,6 +1,7 @@
 """An ordinary Python gRPC client that contains no Waypost-specific code.
 
-Each input line is a number of calls to make. The program prints the provider that served each call.
+Each input line is a number of calls to make, optionally followed by the version to pin them to. The
+program prints the provider that served each call.
 """
 
 import json
@@ -14,9 +15,11 @@ def main() -> None:
         who = channel.unary_unary("/test.Echo/Who")
         for line in sys.stdin:
             counts: dict[str, int] = {}
-            for _ in range(int(line)):
+            count, *versions = line.split()
+            metadata = [("waypost-version", version) for version in versions]
+            for _ in range(int(count)):
                 try:
-                    response = who(b"", timeout=5).decode()
+                    response = who(b"", timeout=5, metadata=metadata).decode()
                 except grpc.RpcError as error:
                     response = f"{error.code().name}: {error.details()}"
                 counts[response] = counts.get(response, 0) + 1

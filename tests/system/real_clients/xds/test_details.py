@@ -18,6 +18,7 @@ from tests.system.real_clients.xds.clients import (
 )
 from tests.system.real_clients.xds.providers import Provider
 
+from waypost._protocol.routing import RoutingRule
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
@@ -52,12 +53,18 @@ class Node:
         health: Health = "passing",
         weight: float | None = None,
         zone: str = "",
+        version: str = "",
     ) -> None:
         provider = self.providers[id_]
         port = provider.http_port if http else provider.grpc_port
-        instance = Instance(service, id_, "127.0.0.1", port, weight=weight, zone=zone)
+        instance = Instance(service, id_, "127.0.0.1", port, weight, zone, version)
         register = self._thread.server.registry.register(instance, ttl_ms=0, health=health)
         self._thread.submit(register).result()
+
+    def split(self, shares: dict[str, float], *, allows_pinning: bool = False) -> None:
+        """Set the split of ``orders``, or remove it if there are no shares."""
+        rule = RoutingRule(shares, allows_pinning) if shares else None
+        self._thread.submit(self._thread.server.registry.routing.write("orders", rule)).result()
 
     def stop(self) -> None:
         self._thread.stop()

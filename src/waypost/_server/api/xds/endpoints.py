@@ -6,6 +6,9 @@ Picking a locality by weight and then an endpoint in turn gives the right distri
 clients. The most common weight in a zone gets no sub-zone, so a zone with uniform weights appears
 as a single plain locality.
 
+A split only changes these weights, so a client applies it with a single update and never waits for
+another cluster. Each version then has its own localities.
+
 Addresses are always numeric and unique, every weight is at least 1, and the sum of the weights fits
 in 32 bits. Otherwise, clients would reject the response or skip the locality.
 
@@ -20,7 +23,9 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
+from waypost._protocol.routing import RoutingRule
 from waypost._server.registry.chunking import Steps
+from waypost._server.registry.reads.split_weights import fractions_of
 from waypost.model import Record, is_pickable, is_resolvable
 
 HEALTHY: Final = 1
@@ -30,6 +35,8 @@ _WEIGHTS_SUM_MAX: Final = 2**32 - 1
 """The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
 _FRACTION: Final = 1000
 """The factor that converts fractional weights to integers, preserving three decimal places."""
+_SPLIT_TOTAL: Final = 10**9
+"""The sum of the weights under a split, which keeps a small share of many instances exact."""
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
@@ -41,6 +48,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     health: int
     zone: str
     site: str = ""
+    version: str = ""
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -54,10 +62,10 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     """The site, which is sent as the xDS region. It is empty for the local site."""
 
 
-def localities_of(records: Iterable[Record]) -> Steps[list[Locality]]:
-    """Group the instances of a service into localities, in a deterministic order."""
+def localities_of(endpoints: Iterable[XdsEndpoint]) -> Steps[list[Locality]]:
+    """Group the endpoints of a service into localities, in a deterministic order."""
     groups: dict[tuple[str, str, int], list[XdsEndpoint]] = {}
-    for endpoint in (yield from endpoints_of(records)):
+    for endpoint in endpoints:
         groups.setdefault((endpoint.site, endpoint.zone, endpoint.weight), []).append(endpoint)
         yield
     bare, localities = _commonest(groups), list[Locality]()
@@ -67,6 +75,34 @@ def localities_of(records: Iterable[Record]) -> Steps[list[Locality]]:
         # Use a weight of at least 1, because clients ignore a locality with weight 0.
         total = sum(each.weight for each in members if each.health == HEALTHY) or 1
         localities.append(Locality(zone, sub_zone, total, tuple(members), site))
+        yield
+    return localities
+
+
+def split_localities(
+    rule: RoutingRule, endpoints: list[XdsEndpoint]
+) -> Steps[list[Locality] | None]:
+    """Return localities whose weights follow a split, or None if the rule must be ignored.
+
+    Endpoints that receive no calls are omitted. gRPC would report their locality as failed, and
+    would fail calls if that locality received all traffic before it had connected.
+    """
+    candidates = [(each.version, each.weight * (each.health == HEALTHY)) for each in endpoints]
+    fractions = yield from fractions_of(rule, candidates)
+    if fractions is None:
+        return None
+    groups: dict[tuple[str, str, str], list[XdsEndpoint]] = {}
+    for each, fraction in zip(endpoints, fractions, strict=True):
+        if fraction:
+            # The name must not depend on the share, or each step would replace the locality.
+            place = each.site, each.zone, f"version-{each.version}-weight-{each.weight}"
+            weight = max(1, round(fraction * _SPLIT_TOTAL))
+            groups.setdefault(place, []).append(msgspec.structs.replace(each, weight=weight))
+        yield
+    localities: list[Locality] = []
+    for site, zone, sub_zone in sorted(groups):
+        members = tuple(groups[site, zone, sub_zone])
+        localities.append(Locality(zone, sub_zone, members[0].weight * len(members), members, site))
         yield
     return localities
 
@@ -102,7 +138,8 @@ def endpoints_of(records: Iterable[Record]) -> Steps[list[XdsEndpoint]]:
     for address, weight in zip(list(by_address), weights, strict=True):
         yield
         health, record = by_address.pop(address)
-        endpoints.append(XdsEndpoint(*address, weight, health, record.instance.zone, record.site))
+        zone, version = record.instance.zone, record.instance.version
+        endpoints.append(XdsEndpoint(*address, weight, health, zone, record.site, version))
     return endpoints
 
 

@@ -5,17 +5,23 @@ A gRPC client requests the name in its target, so ``xds:///orders`` requests ``o
 and is ignored here. A namespace can be written as ``orders.team-a`` or ``team-a/orders``.
 Characters other than letters, digits and ``-._~/`` are percent-encoded, such as ``%3A`` for a
 colon.
+
+The cluster ``orders:v=2.15`` contains one version of a service, and receives the calls that are
+pinned to that version.
 """
 
+from typing import Final
 from urllib.parse import quote, unquote
 
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, validate_service
 
+_VERSION: Final = ":v="
+
 
 def service_of(name: str) -> ServiceName:
     """Return the service that a resource name refers to, or "" if the name is invalid."""
-    bare, _, port = name.partition(":")
+    bare, _, port = name.partition(_VERSION)[0].partition(":")
     # "*" is the xDS wildcard, not a service name.
     if (port and not port.isdecimal()) or bare == "*":
         return ""
@@ -25,6 +31,17 @@ def service_of(name: str) -> ServiceName:
         return ""
 
 
-def name_of(service: ServiceName) -> str:
+def version_of(name: str) -> str:
+    """Return the version that a resource name selects, or "" if it refers to the whole service."""
+    return unquote(name.partition(_VERSION)[2])
+
+
+def is_canonical(name: str) -> bool:
+    """Return True if ``name_of`` returns this spelling of a name."""
+    return name == name_of(service_of(name), version_of(name))
+
+
+def name_of(service: ServiceName, version: str = "") -> str:
     """Return a service's canonical resource name, as used in wildcard results and references."""
-    return quote(dotted_name(service), safe="/")
+    name = quote(dotted_name(service), safe="/")
+    return name + _VERSION + quote(version) if version else name

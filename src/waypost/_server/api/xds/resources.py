@@ -1,8 +1,9 @@
 """Encode and cache the listener, route, cluster and endpoint resources of a service.
 
-The listener, routes and cluster depend only on the service name, and the endpoints depend on the
-instances. Each resource is encoded once for all streams and cached until its service changes. Its
-version is a hash of its content, so it is the same on every node.
+The listener and cluster depend only on the service name, and the endpoints depend on the instances
+and the split. If the rule allows pinning, each version also has a route and a cluster. Each
+resource is encoded once for all streams and cached until its service changes. Its version is a hash
+of its content, so it is the same on every node.
 
 The resources work with both gRPC and Envoy. Some fields look redundant but are required. For
 example, gRPC rejects a listener without the router filter and skips a locality without a weight.
@@ -24,8 +25,17 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
-from waypost._server.api.xds.endpoints import XdsEndpoint, localities_of, numeric
-from waypost._server.api.xds.names import name_of, service_of
+from waypost._protocol.routing import PIN_HEADER, RoutingRule
+from waypost._server.api.xds.endpoints import (
+    HEALTHY,
+    Locality,
+    XdsEndpoint,
+    endpoints_of,
+    localities_of,
+    numeric,
+    split_localities,
+)
+from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
 from waypost._server.interop import protobuf
 from waypost._server.registry.chunking import Steps, at_once, in_slices, is_large
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -68,6 +78,17 @@ _NAMES_PER_SERVICE_MAX: Final = 64
 A client can append any port to a service name, so one service can have a very large number of
 resource names.
 """
+PINNED_MAX: Final = 16
+"""The maximum number of versions per service to which a call can be pinned.
+
+Each version costs every client a cluster and its connections, and providers choose the versions.
+"""
+_UNAVAILABLE: Final = "unavailable"
+"""The version of an empty cluster, which fails the calls that are pinned to any other version.
+
+If another version responded, a test of the pinned version would pass without running it. A route
+with a direct response would be simpler, but grpc-js rejects it.
+"""
 _WARNED_MAX: Final = 1_000
 """The maximum number of services for which ``_warn_unreachable`` logs a warning.
 
@@ -89,14 +110,22 @@ class Resource(msgspec.Struct, frozen=True, gc=False):
     """The resource as a serialized ``google.protobuf.Any``."""
 
 
+class Assignments(msgspec.Struct, frozen=True):
+    """The encoded localities of a service's clusters."""
+
+    whole: bytes = b""
+    pinned: dict[str, bytes] = {}
+    """The localities of each version to which a call can be pinned, in the order of the routes."""
+
+
+_EMPTY: Final = Assignments()
+
+
 def encode_resource(
-    kind: Kind, name: str, service: ServiceName, records: Collection[Record]
+    kind: Kind, name: str, service: ServiceName, assignments: Assignments = _EMPTY
 ) -> Resource:
     """Encode a service's resource of the given type, under the name that the client requested."""
-    return _resource(kind, name, _ENCODERS[kind](name, service, records))
-
-
-def _resource(kind: Kind, name: str, value: bytes) -> Resource:
+    value = _ENCODERS[kind](name, service, assignments)
     body = protobuf.message(1, kind.encode()) + protobuf.message(2, value)
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
     return Resource(name, version, body)
@@ -136,7 +165,7 @@ def _packed(message: Any) -> Any:
     return packed
 
 
-def _listener(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
+def _listener(name: str, service: ServiceName, _: Assignments) -> bytes:
     manager = _ConnectionManager(
         rds={"route_config_name": name_of(service), "config_source": _BY_ADS},
         http_filters=[{"name": "router", "typed_config": _packed(_Router())}],
@@ -144,21 +173,29 @@ def _listener(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
     return _encoded(_Listener(name=name, api_listener={"api_listener": _packed(manager)}))
 
 
-def _routes(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
+def _routes(name: str, service: ServiceName, assignments: Assignments) -> bytes:
     cluster = name_of(service)
+    pinned = [_pinned_route(service, version) for version in assignments.pinned]
     everything = {
         "name": cluster,
         "domains": ["*"],
-        "routes": [{"match": {"prefix": ""}, "route": {"cluster": cluster}}],
+        "routes": [*pinned, {"match": {"prefix": ""}, "route": {"cluster": cluster}}],
     }
     return _encoded(_RouteConfiguration(name=name, virtual_hosts=[everything]))
 
 
-def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
+def _pinned_route(service: ServiceName, version: str) -> dict[str, Any]:
+    value = {"safe_regex": {"regex": ".+"}} if version == _UNAVAILABLE else {"exact": version}
+    match = {"prefix": "", "headers": [{"name": PIN_HEADER, "string_match": value}]}
+    return {"match": match, "route": {"cluster": name_of(service, version)}}
+
+
+def _cluster(name: str, service: ServiceName, _: Assignments) -> bytes:
+    endpoints = name_of(service, version_of(name))
     cluster = _Cluster(
         name=name,
         type="EDS",
-        eds_cluster_config={"eds_config": _BY_ADS, "service_name": name_of(service)},
+        eds_cluster_config={"eds_config": _BY_ADS, "service_name": endpoints},
         lb_policy="ROUND_ROBIN",
         connect_timeout={"seconds": CONNECT_TIMEOUT_S},
         # Disable Envoy's panic mode, which sends traffic to unhealthy instances when only a few
@@ -172,14 +209,38 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
     return _encoded(cluster)
 
 
-def _assignment(name: str, _: ServiceName, records: Collection[Record]) -> bytes:
-    return _encoded(_Assignment(cluster_name=name)) + at_once(_localities(records))
+def _assignment(name: str, _: ServiceName, assignments: Assignments) -> bytes:
+    # A client may request a version after pinning has ended, until it receives the new routes.
+    # Its pinned calls are then balanced like any other.
+    version, localities = version_of(name), assignments.whole
+    if version and assignments.pinned:
+        localities = assignments.pinned.get(version, b"")
+    return _encoded(_Assignment(cluster_name=name)) + localities
 
 
-def _localities(records: Iterable[Record]) -> Steps[bytes]:
+def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
+    """Encode the localities of a service, and of each version to which a call can be pinned."""
+    endpoints = yield from endpoints_of(records)
+    split = None if rule is None else (yield from split_localities(rule, endpoints))
+    whole = yield from _localities(split or (yield from localities_of(endpoints)))
+    if rule is None or not rule.allows_pinning:
+        return Assignments(whole)
+    by_version: dict[str, list[XdsEndpoint]] = {}
+    for endpoint in endpoints:
+        if endpoint.version not in ("", _UNAVAILABLE) and endpoint.health == HEALTHY:
+            by_version.setdefault(endpoint.version, []).append(endpoint)
+        yield
+    pinned: dict[str, bytes] = {}
+    listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
+    for version in sorted(listed_first[:PINNED_MAX]):
+        pinned[version] = yield from _localities((yield from localities_of(by_version[version])))
+    return Assignments(whole, pinned | {_UNAVAILABLE: b""})
+
+
+def _localities(localities: list[Locality]) -> Steps[bytes]:
     """Encode a ``ClusterLoadAssignment``'s ``endpoints`` field."""
     encoded: list[bytes] = []
-    for locality in (yield from localities_of(records)):
+    for locality in localities:
         place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
         message = _Locality(locality=place, load_balancing_weight={"value": locality.weight})
         parts = [_encoded(message)]
@@ -217,8 +278,10 @@ class ResourceCache:
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
         self._warned: set[ServiceName] = set()
-        self._prepared: dict[ServiceName, tuple[Revision | None, bytes]] = {}
-        """The revision and the encoded localities of each large service, as of ``prepare``."""
+        self._current: dict[ServiceName, Assignments] = {}
+        """The assignments of each small service, until the service changes."""
+        self._prepared: dict[ServiceName, tuple[Revision | None, Assignments]] = {}
+        """The revision and the assignments of each large service, as of ``prepare``."""
         self._preparing = asyncio.Lock()
 
     async def prepare(self, kind: Kind, name: str) -> None:
@@ -230,22 +293,32 @@ class ResourceCache:
         service = service_of(name)
         if self._catalog().service(service) is None or (kind, name) in self._cache.get(service, ()):
             return
-        if kind == EDS and is_large(self._catalog().rows(service)):
+        if self._uses_instances(kind, service) and is_large(self._catalog().rows(service)):
             before = self._prepared.get(service)
             async with self._preparing:
                 catalog = self._catalog()
                 # If another stream has prepared the service meanwhile, that is recent enough.
-                if self._prepared.get(service) is before and (not before or self.is_outdated(name)):
+                is_needed = not before or self.is_outdated(kind, name)
+                if self._prepared.get(service) is before and is_needed:
                     revision = catalog.service_revision(service)
-                    encoded = await in_slices(_localities(catalog.records(service)))
-                    self._prepared[service] = revision, encoded
+                    steps = assignments_of(catalog.records(service), catalog.routing(service))
+                    self._prepared[service] = revision, await in_slices(steps)
         self.find(kind, name)
 
-    def is_outdated(self, name: str) -> bool:
-        """Return True if the endpoints of a large service have changed since they were prepared."""
+    def is_outdated(self, kind: Kind, name: str) -> bool:
+        """Return True if a large service has changed since this resource was prepared."""
         service = service_of(name)
         prepared = self._prepared.get(service)
-        return prepared is not None and prepared[0] != self._catalog().service_revision(service)
+        if prepared is None or not self._uses_instances(kind, service):
+            return False
+        return prepared[0] != self._catalog().service_revision(service)
+
+    def _uses_instances(self, kind: Kind, service: ServiceName) -> bool:
+        """Return True if a service's resources of this type depend on its instances."""
+        if kind in (RDS, CDS):
+            rule = self._catalog().routing(service)
+            return rule is not None and rule.allows_pinning
+        return kind == EDS
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
@@ -263,16 +336,12 @@ class ResourceCache:
         # names.
         if catalog.service(service) is None:
             self._prepared.pop(service, None)
-            return encode_resource(kind, name, service, ())
+            return encode_resource(kind, name, service)
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
         if found is None:
-            found = (
-                self._endpoints(name) if kind == EDS else encode_resource(kind, name, service, ())
-            )
-            if len(cached) < _NAMES_PER_SERVICE_MAX and not (
-                kind == EDS and self.is_outdated(name)
-            ):
+            found = encode_resource(kind, name, service, self._assignments(kind, service))
+            if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
                 cached[kind, name] = found
         return found
 
@@ -281,21 +350,30 @@ class ResourceCache:
         service = service_of(name)
         return bool(service and self._missing_sites(service))
 
-    def _endpoints(self, name: str) -> Resource:
-        service, catalog = service_of(name), self._catalog()
+    def _assignments(self, kind: Kind, service: ServiceName) -> Assignments:
+        catalog = self._catalog()
+        if catalog.service(service) is None or not self._uses_instances(kind, service):
+            return _EMPTY
         if service in self._prepared and is_large(catalog.rows(service)):
-            head = _encoded(_Assignment(cluster_name=name))
-            return _resource(EDS, name, head + self._prepared[service][1])
+            return self._prepared[service][1]
         self._prepared.pop(service, None)
-        records = (catalog.service(service) or {}).values()
-        self._warn_unreachable(service, [record.instance.host for record in records])
-        return encode_resource(EDS, name, service, records)
+        if service not in self._current:
+            records = (catalog.service(service) or {}).values()
+            self._warn_unreachable(service, [record.instance.host for record in records])
+            self._current[service] = at_once(assignments_of(records, catalog.routing(service)))
+        return self._current[service]
+
+    def pinned_names(self, service: ServiceName) -> list[str]:
+        """Return the names of the clusters that receive a service's pinned calls."""
+        return [name_of(service, version) for version in self._assignments(CDS, service).pinned]
 
     def lists(self, name: str) -> bool:
-        """Return True if the name is the canonical name of a service that has instances."""
-        service = service_of(name)
+        """Return True if the name is the canonical name of a cluster that has instances."""
+        service, version = service_of(name), version_of(name)
         catalog = self._catalog()
-        is_known = name == name_of(service) and catalog.service(service) is not None
+        is_known = is_canonical(name) and catalog.service(service) is not None
+        if version and version not in self._assignments(CDS, service).pinned:
+            return False
         # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
         # a separate service.
         return is_known and service in catalog.granted_as(service)
@@ -307,12 +385,14 @@ class ResourceCache:
     def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
             self._cache.pop(service, None)
+            self._current.pop(service, None)
             if service in self._prepared and self._catalog().service(service) is None:
                 del self._prepared[service]
 
     def forget_all(self) -> None:
         """Clear the cache."""
         self._cache.clear()
+        self._current.clear()
         self._prepared.clear()
 
     def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
@@ -350,8 +430,12 @@ class FilteredResources:
         """
         service = service_of(name)
         if service and not self._catalog().shows(service):
-            return encode_resource(kind, name, service, ())
+            return encode_resource(kind, name, service)
         return self._whole.find(kind, name)
+
+    def pinned_names(self, service: ServiceName) -> list[str]:
+        """Return the names of the clusters that receive a service's pinned calls."""
+        return self._whole.pinned_names(service) if self._catalog().shows(service) else []
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the endpoints are unknown until a remote site has been copied."""

@@ -24,7 +24,6 @@ from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._server.api.xds.names import service_of
-from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
@@ -342,9 +341,7 @@ class _StreamHandler:
             await cache.prepare(kind, name)
         self._check_principal()
         outdated = [
-            service_of(name)
-            for kind, name in self.stream.due()
-            if kind == EDS and cache.is_outdated(name)
+            service_of(name) for kind, name in self.stream.due() if cache.is_outdated(kind, name)
         ]
         response = self.stream.take()
         if self.stream.touch(outdated) or self.stream.due():

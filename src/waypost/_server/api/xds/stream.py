@@ -12,8 +12,8 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from waypost._server.api.xds.names import name_of, service_of
-from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, Kind, Resource
+from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
+from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -80,7 +80,11 @@ class Source(Protocol):
         ...
 
     def names(self) -> Iterable[str]:
-        """Return all names that a wildcard subscription includes."""
+        """Return the names of the services that a wildcard subscription includes."""
+        ...
+
+    def pinned_names(self, service: ServiceName) -> list[str]:
+        """Return the names of the clusters that receive a service's pinned calls."""
         ...
 
 
@@ -112,9 +116,12 @@ class Subscription(Generic[_Sent]):
     __slots__ = (
         "_by_service",
         "_inherited",
+        "_pinned",
         "_postponed",
+        "_retired",
         "_unlisted",
         "_unnamed_size",
+        "delays_routes",
         "dirty",
         "kind",
         "names",
@@ -151,6 +158,12 @@ class Subscription(Generic[_Sent]):
 
         They wait for the next pass, because constant changes would keep this one from ending.
         """
+        self._pinned: dict[ServiceName, list[str]] = {}
+        """The clusters of single versions that a wildcard subscription includes, by service."""
+        self._retired: dict[str, None] = {}
+        """The clusters of single versions to remove once the client's routes no longer use them."""
+        self.delays_routes = False
+        """True if the client has not acknowledged a new cluster to which the routes refer."""
 
     def add(self, names: Iterable[str]) -> None:
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
@@ -203,7 +216,7 @@ class Subscription(Generic[_Sent]):
                     del self._by_service[service]
             # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
             # will check it.
-            if not (self.lists_all and (service is None or name == name_of(service))):
+            if not (self.lists_all and (service is None or is_canonical(name))):
                 self.sent.pop(name, None)
 
     def begin_wildcard(self, source: Source) -> None:
@@ -242,7 +255,7 @@ class Subscription(Generic[_Sent]):
 
     def covers(self, name: str) -> bool:
         """Return True if the client subscribes to the name, directly or by wildcard."""
-        return name in self.names or (self.lists_all and name == name_of(service_of(name)))
+        return name in self.names or (self.lists_all and is_canonical(name))
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark the resources of the changed services as dirty.
@@ -286,9 +299,31 @@ class Subscription(Generic[_Sent]):
         if name in self.names and self.names[name] is None:
             service = self.names[name] = service_of(name)
             self._by_service.setdefault(service, {})[name] = None
+        if self.lists_all and not version_of(name):
+            self._list_pinned(source, service_of(name))
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
+
+    def _list_pinned(self, source: Source, service: ServiceName) -> None:
+        before = self._pinned.pop(service, ())
+        if current := source.pinned_names(service):
+            self._pinned[service] = current
+        self._retired.update((name, None) for name in before if name not in current)
+        for name in current:
+            if name not in before:
+                self.dirty[name] = None
+                self.delays_routes = True
+
+    def remove_retired(self) -> None:
+        """Recheck the clusters to which the client's routes no longer refer."""
+        self.dirty.update(self._retired)
+        self._retired.clear()
+
+    @property
+    def is_idle(self) -> bool:
+        """True if the client has acknowledged every change."""
+        return self.outstanding is None and not self.dirty
 
     def settle(self, nonce: str, error: str | None) -> Nack | None:
         """Process an ACK or NACK for the outstanding response, ignoring stale nonces."""
@@ -330,22 +365,39 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     def due(self) -> list[tuple[Kind, str]]:
         """Return the resources that ``take`` may have to encode."""
-        return [(each.kind, name) for each in self._subscriptions.values() for name in each.due()]
+        ready = filter(self._may_send, self._subscriptions.values())
+        return [(each.kind, name) for each in ready for name in each.due()]
+
+    def _may_send(self, subscription: _SubscriptionT) -> bool:
+        """Return False if a subscription must wait for an ACK.
+
+        Envoy fails a request whose route names a cluster that is not ready. It acknowledges a new
+        cluster only when it has the endpoints.
+        """
+        clusters = self._subscriptions.get(CDS)
+        if subscription.kind == RDS and clusters and clusters.delays_routes:
+            return clusters.is_idle and subscription.outstanding is None
+        return subscription.outstanding is None
 
     def take(self) -> Response | None:
         """Take one step, and return the next response if it is complete.
 
         If the result is None and ``due`` is not empty, call this method again.
         """
+        clusters, routes = self._subscriptions.get(CDS), self._subscriptions.get(RDS)
+        if clusters and clusters.is_idle:
+            clusters.delays_routes = False
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
-            if subscription is not None and subscription.outstanding is None:
+            if subscription is not None and self._may_send(subscription):
                 if subscription.is_unsupported:
                     # An empty response would make Envoy delete its listeners without a warning.
                     subscription.owes = False
                 subscription.outstanding = self._compose(subscription)
                 if not subscription.end_step() or subscription.outstanding is not None:
                     return subscription.outstanding
+        if clusters and (routes is None or routes.is_idle):
+            clusters.remove_retired()
         return None
 
     @abstractmethod
