@@ -6,6 +6,7 @@ from typing import Any
 
 from dnslib import DNSRecord
 
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.replies import Replies
 from waypost._server.api.dns.settings import DnsSettings
@@ -25,6 +26,7 @@ class Written:
         self.age_ms = 0
         self.services: dict[str, dict[str, Record]] = {}
         self.revisions: dict[str, int] = {}
+        self.rules: dict[str, RoutingRule] = {}
         self.nodes: dict[str, list[str]] = {}
         self.meta: dict[str, dict[str, str]] = {}
         self.addresses: dict[bytes, list[str]] = {}
@@ -46,6 +48,9 @@ class Written:
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         return self.services.get(name)
+
+    def routing(self, name: str) -> RoutingRule | None:
+        return self.rules.get(name)
 
     def hides(self, name: str) -> bool:
         return False

@@ -6,6 +6,7 @@ Each client subscribes to the service ``shop``, then executes commands from stan
     leave     Deregister the instance.
     find      Query the instances.
     see       Report the instances received through the subscription, without a query.
+    pick      Pick 20,000 of those instances by weight (only in Java and Python).
 
 After each command, the client prints "ports", followed by the ports of the healthy instances.
 """
@@ -36,10 +37,13 @@ class Client(Program):
         super().__init__(home, [*command, servers, str(port)], env=env, talks=True)
 
     def command(self, line: str) -> set[int]:
+        return set(self.ports(line))
+
+    def ports(self, line: str) -> list[int]:
         print(line, file=self.process.stdin, flush=True)
         for response in self.process.stdout:
             if response.startswith("ports"):
-                return set(map(int, re.findall(r"\d+", response)))
+                return list(map(int, re.findall(r"\d+", response)))
         raise AssertionError(f"the client ended: {self.log()}")
 
     def sees(self, *ports: int, by: str = "see") -> None:

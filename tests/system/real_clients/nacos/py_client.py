@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 import sys
 
 from v2 import nacos
@@ -33,6 +34,8 @@ async def main(servers: str, port: int) -> None:
                 service_name="shop", subscribe=False, healthy_only=True
             )
             hosts = await naming.list_instances(request)
+        elif line == "pick":  # This SDK has no balancer.
+            hosts = random.choices(hosts, [host.weight for host in hosts], k=20_000)
         print("ports", [host.port for host in hosts if host.healthy], flush=True)
 
 

@@ -34,6 +34,7 @@ from waypost._server.api.consul.names import (
     with_extras,
     without_extras,
 )
+from waypost._server.interop.split_meta import NOTE_KEY, own_weights, version_in
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 from waypost.model._limits import (
@@ -602,6 +603,7 @@ class WantedService(msgspec.Struct, frozen=True):
             port=port or NO_PORT,
             weight=None if weights is None else float(weights.passing),
             zone=locality.zone,
+            version=version_in(form.meta),
             tags=tuple(form.tags),
             meta=with_extras(without_extras(form.meta), extras),
             ports={each.name: each.port for each in form.ports},
@@ -619,7 +621,19 @@ def without_odd_weights(form: ServiceForm) -> ServiceForm:
     The default weight of 1 then applies, as in Consul's catalog. This is needed because Consul's Go
     client sends weights of 0 when the application has not set any.
     """
+    form = _with_own_weights(form)
     return form if _are_weights(form) else msgspec.structs.replace(form, weights=None)
+
+
+def _with_own_weights(form: ServiceForm) -> ServiceForm:
+    """Restore the instance's own weights if the client has copied the form from a split's list."""
+    if NOTE_KEY not in form.meta:
+        return form
+    weights = form.weights
+    if weights is not None and len(own := own_weights(weights.passing, form.meta)) == 2:
+        weights = WeightsForm(int(own[0]), int(own[1]))
+    meta = {key: value for key, value in form.meta.items() if key != NOTE_KEY}
+    return msgspec.structs.replace(form, weights=weights, meta=meta)
 
 
 def _are_weights(form: ServiceForm) -> bool:
@@ -628,6 +642,7 @@ def _are_weights(form: ServiceForm) -> bool:
 
 def wanted(form: ServiceForm) -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
+    form = _with_own_weights(form)
     name = form.name or form.service
     if not name:
         raise ConsulError(400, "Missing service name")

@@ -59,6 +59,16 @@ MAINTENANCE: Final = "_service_maintenance:"
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
+class ServiceEntry(dict[str, Any]):
+    """A rendered instance in the list of a service, with the record that it shows."""
+
+    __slots__ = ("record",)
+
+    def __init__(self, record: Record, fields: dict[str, Any]) -> None:
+        super().__init__(fields)
+        self.record = record
+
+
 class NodesView:
     """Renders nodes in Consul's JSON format.
 
@@ -257,11 +267,14 @@ class CatalogView:
         if service == OWN_SERVICE:
             return self.server_entries()
         return (
-            {
-                "Node": self.nodes.of(record.instance),
-                "Service": self.service(record),
-                "Checks": self.checks(record),
-            }
+            ServiceEntry(
+                record,
+                {
+                    "Node": self.nodes.of(record.instance),
+                    "Service": self.service(record),
+                    "Checks": self.checks(record),
+                },
+            )
             for record in await self.records(service)
         )
 
@@ -277,7 +290,7 @@ class CatalogView:
                 for name, address in self._servers
             ]
         return (
-            flat(self.nodes.of(record.instance), self.service(record))
+            ServiceEntry(record, flat(self.nodes.of(record.instance), self.service(record)))
             for record in await self.records(service)
         )
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.names import read_host
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -68,6 +69,11 @@ class CatalogView:
         catalog = self._across.catalog
         found = catalog.service(name) if catalog.shows(name) else None
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
+
+    def routing(self, name: str) -> RoutingRule | None:
+        """Return the routing rule of a service that ``service`` has returned."""
+        catalog = self._across.catalog
+        return catalog.routing(name) if catalog.shows(name) else None
 
     def hides(self, name: str) -> bool:
         """Return True if DNS clients may not see the service."""

@@ -12,11 +12,13 @@ regardless of their age, because stale instances are more useful than no answer.
 This module does no I/O. Size limits, ordering and caching are handled in ``replies``.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
 
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
     ANY,
@@ -57,6 +59,8 @@ from waypost._server.api.dns.names import (
     read_host,
 )
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.registry.chunking import at_once
+from waypost._server.registry.reads.split_weights import fractions_of, weights_of
 from waypost.model import Record, dotted_name, is_pickable, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
@@ -75,6 +79,11 @@ record takes 16 bytes.
 """
 SRV_RECORDS_MAX: Final = 2_048
 """The maximum number of SRV records per answer. More would not fit in a 64 KiB DNS message."""
+SPLIT_RECORDS_MAX: Final = 1_000
+"""The approximate maximum number of records per answer for a service with a split.
+
+SRV weights only give the split in a complete answer, and this many records fit in a TCP message.
+"""
 WEIGHT_MAX: Final = 65_535
 """The largest value of the 16-bit SRV weight field."""
 _COARSE: Final = 256
@@ -113,6 +122,10 @@ class ZoneData(Protocol):
 
         Return None if the service has no instances or is hidden from DNS clients.
         """
+        ...
+
+    def routing(self, name: str) -> RoutingRule | None:
+        """Return the routing rule of a service that ``service`` has returned."""
         ...
 
     def awaits_site(self, name: str) -> bool:
@@ -265,11 +278,15 @@ class Zone:
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
-        records = _usable(self._rotated(registered, limit), candidate.tag, limit)
+        rule = self._known.routing(candidate.service)
+        if rule is None:
+            records = _usable(self._rotated(registered, limit), candidate.tag, limit)
+        else:  # A sample of the instances could miss a version.
+            every = self._rotated(registered, SPLIT_RECORDS_MAX)
+            records = _sampled(rule, _usable(every, candidate.tag, len(registered)))
         if records:
-            answer = self._service_answer(
-                question, records, self._settings.ttl_of(records[0].instance.service)
-            )
+            ttl_s = self._settings.ttl_of(records[0].instance.service)
+            answer = self._service_answer(question, records, rule, ttl_s)
         else:
             answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
@@ -282,18 +299,23 @@ class Zone:
         start = int(self._random() * len(ids))
         return map(registered.__getitem__, ids[start:] + ids[:start])
 
-    def _service_answer(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:
+    def _service_answer(
+        self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
+    ) -> ZoneAnswer:
         if question.kind == SRV:
-            return self._positive(question, self._srv_records(question, records, ttl_s))
+            return self._positive(question, self._srv_records(question, records, rule, ttl_s))
+        fractions = rule and at_once(fractions_of(rule, _candidates(records)))
         shares: dict[bytes, float] = {}
         aliases: dict[bytes, float] = {}
-        for record in records:
+        for record, share in zip(records, fractions or map(_share, records), strict=True):
             host = read_host(record.instance.host)
+            if not share:
+                continue
             if isinstance(host, bytes):
-                shares[host] = shares.get(host, 0) + _share(record)
+                shares[host] = shares.get(host, 0) + share
             elif host is not None:
                 name = write_name(host)
-                aliases[name] = aliases.get(name, 0) + _share(record)
+                aliases[name] = aliases.get(name, 0) + share
         if shares:
             return self._positive(question, self._addresses(question, shares, ttl_s))
         if question.kind not in (A, message.AAAA, CNAME, ANY):
@@ -305,18 +327,20 @@ class Zone:
         return self._positive(question, items, takes_one=True)
 
     def _srv_records(
-        self, question: Question, records: list[Record], ttl_s: int
+        self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
     ) -> tuple[DnsRecord, ...]:
         """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
         domain = question.labels[-size:]
         at = question.offset_of(size)
         to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
-        scale = _scale_of(records)
+        weights = rule and at_once(weights_of(rule, _candidates(records)))
+        scale = _COARSE if weights else _scale_of(records)
         items: list[DnsRecord] = []
-        for record in records:
+        for record, share in zip(records, weights or map(_share, records), strict=True):
             host = read_host(record.instance.host)
-            if host is None:
+            # A record with a weight of 0 would still receive calls (RFC 2782), so it is omitted.
+            if host is None or not share:
                 continue
             extra = b""
             labels = host
@@ -326,7 +350,6 @@ class Zone:
                 kind = A if len(host) == 4 else message.AAAA
                 extra = write_record(write_name(head)[:-1] + to_domain, kind, ttl_s, host)
             assert not isinstance(labels, bytes)
-            share = _share(record)
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
             target = write_name(labels)
             port = record.instance.port
@@ -462,6 +485,26 @@ def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:
         elif record.suspect and not pickable:
             suspect.append(record)
     return pickable or resolvable(suspect)[:limit]
+
+
+def _sampled(rule: RoutingRule, records: list[Record]) -> list[Record]:
+    """Return the records that fit in an answer, dividing the room among versions by their share."""
+    if len(records) <= SPLIT_RECORDS_MAX:
+        return records
+    shares = rule.shares_among({record.instance.version for record in records})
+    if not shares:
+        return records[:SPLIT_RECORDS_MAX]
+    counts, sampled = Counter[str](), list[Record]()
+    for record in records:
+        version = record.instance.version
+        if counts[version] < shares.get(version, 0) * SPLIT_RECORDS_MAX:
+            counts[version] += 1
+            sampled.append(record)
+    return sampled
+
+
+def _candidates(records: list[Record]) -> list[tuple[str, float]]:
+    return [(record.instance.version, _share(record)) for record in records]
 
 
 def _share(record: Record) -> float:

@@ -48,7 +48,6 @@ from waypost.errors import (
     UnknownService,
     WaypostError,
 )
-from waypost.model._limits import WEIGHT_MAX
 
 _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
@@ -306,11 +305,11 @@ class NacosApi(HttpApi[_Route]):
         # An operator may enable an instance again while its provider is restarting.
         key = key_of(before) if before else self._registrations.retained_override(name, host)
         if key is None:
-            if not host.enabled or host.weight == 0:
+            if not host.enabled or host.own_weight == 0:
                 await self._registrations.withdraw(name, host)
             raise _unknown(given)
         enabled = given.enable if given.enabled is None else given.enabled
-        weight = None if given.weight is None else min(given.weight, float(WEIGHT_MAX))
+        weight = None if given.weight is None else host.own_weight
         values = OperatorValues(weight, enabled, meta_of(host.metadata))
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
         await self.registry.overrides.change(*key, values, ("meta",) if given.metadata else ())

@@ -2,7 +2,8 @@
 
 Nacos calls an instance a *host*. Clients always receive the complete host list of a service. The
 list is encoded once for all clients, and after a change only the affected hosts are encoded again.
-Draining instances are omitted, just as Nacos omits disabled instances.
+Draining instances are omitted, just as Nacos omits disabled instances. If the service has a
+split, the hosts have the weights of the split.
 """
 
 import asyncio
@@ -16,12 +17,14 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from waypost._protocol import wire
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
+from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
+from waypost._server.interop.split_meta import NOTE_KEY, note_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.chunking import (
     Steps,
@@ -31,6 +34,7 @@ from waypost._server.registry.chunking import (
     in_slices,
     is_large,
 )
+from waypost._server.registry.reads.split_weights import weights_of
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, ServiceName
@@ -81,6 +85,26 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     """The names of the Nacos clusters that this host belongs to."""
     healthy: bool
     json: bytes
+    version: str
+    weight: float
+
+
+def _split_hosts(rule: RoutingRule, hosts: list[_EncodedHost]) -> Steps[list[_EncodedHost]]:
+    """Return the hosts with the weights of a split."""
+    candidates = [(host.version, host.weight * host.healthy) for host in hosts]
+    weights = yield from weights_of(rule, candidates)
+    if weights is None:
+        return hosts
+    split: list[_EncodedHost] = []
+    for host, weight in zip(hosts, weights, strict=True):
+        yield
+        listed = msgspec.json.decode(host.json, type=ListedHost)
+        meta = (listed.metadata or {}) | {NOTE_KEY: note_of(weight, host.weight)}
+        if weight or _DUBBO_KEYS.isdisjoint(meta):  # Dubbo ignores the weight.
+            listed = msgspec.structs.replace(listed, weight=float(weight), metadata=meta)
+            json = msgspec.json.encode(listed)
+            split.append(msgspec.structs.replace(host, json=json, weight=weight))
+    return split
 
 
 class _Budget:
@@ -146,6 +170,8 @@ class HostList:
         self._revisions: list[int | None] = []
         self._by_row: dict[Row, _EncodedHost | None] = {}
         self._hosts: list[_EncodedHost] | None = None
+        self._split: list[_EncodedHost] = []
+        """The hosts with the weights of the split, or ``_hosts`` itself without a split."""
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
         """The encoded responses and pushes for the current hosts, each with its timestamp."""
@@ -189,13 +215,20 @@ class HostList:
         """
         self._refresh()
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
-        found = [
-            host.json
-            for host in self._hosts or ()
-            if (not wanted or wanted.intersection(host.clusters))
-            and (host.healthy or not healthy_only)
-        ]
-        return msgspec.Raw(b"[%b]" % b",".join(found))
+
+        def selected(hosts: list[_EncodedHost]) -> list[_EncodedHost]:
+            return [
+                host
+                for host in hosts
+                if (not wanted or wanted.intersection(host.clusters))
+                and (host.healthy or not healthy_only)
+            ]
+
+        found = selected(self._split)
+        # Ignore the split if it leaves no usable host in the requested clusters.
+        if self._split is not self._hosts and not any(h.healthy and h.weight for h in found):
+            found = selected(self._hosts or [])
+        return msgspec.Raw(b"[%b]" % b",".join([host.json for host in found]))
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = self.hosts(clusters, healthy_only)
@@ -275,6 +308,7 @@ class HostList:
         catalog, known, by_row = self.reads.catalog, self._by_row, dict[Row, _EncodedHost | None]()
         began, revision = catalog.revision, self.reads.revision
         revisions = [catalog.service_revision(each) for each in self.services]
+        rule = next(filter(None, map(catalog.routing, self.services)), None)
         for batch in batches(self._rows()):
             by_row |= {row: known.get(row) or self._encode(unpack(row)) for row in batch}
             yield
@@ -287,18 +321,21 @@ class HostList:
                 trusted = (msgspec.structs.replace(unpack(row), suspect=False) for row in batch)
                 hosts += filter(None, map(self._encode, trusted))
                 yield
+        split = hosts if rule is None else (yield from _split_hosts(rule, hosts))
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
         self._catalog_revision, self.revision = began, revision
         self._revisions, self._by_row = revisions, by_row
-        if hosts != self._hosts:
-            self._hosts, self._push_id = hosts, next(push_ids)
+        if hosts != self._hosts or split != self._split:
+            self._hosts, self._split, self._push_id = hosts, split, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
             # timestamps.
             self._stamp_ms += 1
             self._payloads.clear()
         rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
+        if split is not hosts:
+            self._hosts_bytes += sum(len(host.json) + _ROW_BYTES for host in split)
         self._report_size()
 
     def _encode(self, record: Record) -> _EncodedHost | None:
@@ -314,7 +351,8 @@ class HostList:
         # registered through another API uses its zone as its cluster, so also add such instances to
         # DEFAULT. Otherwise, that client would not see them.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
-        return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
+        json = msgspec.json.encode(host)
+        return _EncodedHost(clusters, host.healthy, json, record.instance.version, host.weight)
 
 
 class _HostsAcrossSites(HostList):

@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from waypost._server.interop.split_meta import NOTE_KEY, own_weights
 from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpBackend, paced, refusal
 from waypost._server.sync.location import Location
@@ -283,7 +284,11 @@ class ConsulBackend(HttpBackend):
 
 
 def _entry_of(row: _Row) -> BackendEntry:
-    service, node, meta = row.service, row.node, row.service.meta or {}
+    service, node, meta = row.service, row.node, dict(row.service.meta or {})
+    passing: float = service.weights.passing if service.weights else 1
+    # The source may be Waypost's own Consul API, which lists the weights of a split.
+    passing = (own_weights(passing, meta) or [passing])[0]
+    meta.pop(NOTE_KEY, None)
     is_copy = node.node == NODE and MARK in meta
     instance = read_instance(
         service.service,
@@ -295,12 +300,8 @@ def _entry_of(row: _Row) -> BackendEntry:
     weight, locality = instance.weight, service.locality or node.locality
     # Consul reports a weight of 1 if none was set, so only a higher weight overrides the weight in
     # the metadata.
-    if (
-        service.weights
-        and service.weights.passing != _whole(weight)
-        and service.weights.passing > 1
-    ):
-        weight = float(service.weights.passing)
+    if passing != _whole(weight) and passing > 1:
+        weight = float(passing)
     elif weight is None:
         weight = 1.0
     zone = (locality.zone if locality else "") or instance.zone

@@ -31,8 +31,12 @@ public class Client {
         }
         case "leave" -> naming.deregisterInstance("shop", me);
         case "find" -> hosts = naming.getAllInstances("shop", false);
+        case "pick" -> {
+          hosts = new ArrayList<>();
+          while (hosts.size() < 20_000) hosts.add(naming.selectOneHealthyInstance("shop"));
+        }
       }
-      System.err.println(hosts);
+      System.err.println(new HashSet<>(hosts));
       var ports = hosts.stream().filter(Instance::isHealthy).map(Instance::getPort);
       System.out.println("ports " + ports.toList());
     }

@@ -1,0 +1,60 @@
+"""Show a service's split as the weights in its health and catalog lists.
+
+The split applies to the entries that a query selects, so a query for one tag or one id finds the
+same instances as without a split. Many clients ignore weights, so ``?passing`` omits the entries
+with a weight of 0. All other queries list them, with their true checks.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from waypost._protocol.routing import RoutingRule
+from waypost._server.api.consul.catalog_view import ServiceEntry
+from waypost._server.api.consul.filters import Datum
+from waypost._server.interop.split_meta import NOTE_KEY, note_of
+from waypost._server.registry.chunking import cooperatively, in_slices, json_array
+from waypost._server.registry.reads.split_weights import Candidate, weights_of
+from waypost.model import is_pickable, is_resolvable
+
+
+async def encode_split(
+    rule: RoutingRule, entries: Iterable[Datum | None], *, omits_unused: bool
+) -> list[bytes]:
+    """Encode entries as a JSON array with the weights of a split, skipping those that are None."""
+    # Store the entries as JSON, because freeing many dicts at once blocks the event loop.
+    encoded, pickable, fallbacks = list[bytes](), list[Candidate](), list[Candidate]()
+    has_pickable = False
+    async for entry in cooperatively(entries):
+        if entry is None:
+            continue
+        encoded.append(msgspec.json.encode(entry))
+        if isinstance(entry, ServiceEntry):
+            record = entry.record
+            own = _fields(entry)[0]["Warning" if record.health == "warning" else "Passing"]
+            has_pickable = has_pickable or is_pickable(record)
+            pickable.append((record.instance.version, own * is_pickable(record)))
+            fallbacks.append((record.instance.version, own * is_resolvable(record)))
+    weights = await in_slices(weights_of(rule, pickable if has_pickable else fallbacks))
+    if weights is None:
+        return await json_array(encoded)
+    return await json_array(
+        _with_weight(each, weight) if weight or not omits_unused else b""
+        for each, weight in zip(encoded, weights, strict=True)
+    )
+
+
+def _fields(entry: Datum) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the weights and the metadata of a health entry or a catalog entry."""
+    if "Service" in entry:
+        return entry["Service"]["Weights"], entry["Service"]["Meta"]
+    return entry["ServiceWeights"], entry["ServiceMeta"]
+
+
+def _with_weight(encoded: bytes, weight: int) -> bytes:
+    entry = msgspec.json.decode(encoded)
+    weights, meta = _fields(entry)
+    meta[NOTE_KEY] = note_of(weight, weights["Passing"], weights["Warning"])
+    weights["Passing"] = weights["Warning"] = weight
+    return msgspec.json.encode(entry)
