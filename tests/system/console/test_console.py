@@ -131,6 +131,13 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
                 (each.health, each.instance.weight)
                 for each in registry.resolve("team/orders", health="any").records
             ] == state
+        # A refresh must not turn the focused button into another one.
+        maintenance = f"{origin}/api/v1/services/team/orders/instances/o-1/maintenance"
+        for method, label in (("PUT", "End maintenance"), ("DELETE", "Begin maintenance")):
+            page.get_by_role("button", name="Deregister").focus()
+            httpx2.request(method, maintenance, timeout=30).raise_for_status()
+            expect(page.get_by_role("button", name=label)).to_be_visible()
+            assert page.evaluate("document.activeElement.textContent") == "Deregister"
         press(page, "Deregister")
         page.keyboard.press("Enter")
         expect(page.locator("main")).to_contain_text("This instance is not currently registered")
