@@ -160,7 +160,8 @@ def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page
     page.on("response", lambda each: each.status in (401, 403) and refused.append(each.url))
     for view in VIEWS:
         page.goto(f"{origin}/below/#/{view}")
-        expect(page.locator("main h1")).to_be_visible()
+        page.reload()  # Otherwise, the previous view could satisfy the expectation.
+        expect(page.locator("main section").first).to_be_visible()
     assert refused == []
 
 

@@ -66,6 +66,7 @@ async def test_cookie_counts_only_for_the_requests_of_the_console(server: Mounte
     for path in (f"{ONE}/renew", f"{ONE}/health", "/api/v1/batch"):
         await server.request(path, 401, method="POST", headers=session)
     await server.request(ONE, 401, method="PUT", json=INSTANCE, headers=session)
+    await server.request(f"{ONE}/override", 401, method="PUT", json={}, headers=session)
     await server.request("/api/v1/audit", 401, headers={"Cookie": session["Cookie"]})
     await server.request("/api/v1/audit", 401, headers=CONSOLE)
     value = session["Cookie"].split("; ")[1].partition("=")[2]
@@ -175,6 +176,12 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
     await server.request(ONE, 403, method="DELETE", headers=session)
     await server.request(f"{ONE}/maintenance", 403, method="PUT", headers=session)
     await server.request("/api/v1/keys", 403, method="POST", json=key, headers=session)
+    for path, body in (("split", {"shares": {"1": 100}}), ("rollout", {"version": "2"})):
+        url = f"/api/v1/services/orders/{path}"
+        await server.request(url, 403, method="PUT", json=body, headers=session)
+    await server.request(
+        "/api/v1/services/orders/rollout/abort", 403, method="POST", headers=session
+    )
     for operation in ("upgrade", "transfer"):
         with pytest.raises(Denied):
             await request_cluster(address, wire.ClusterRequest(operation))

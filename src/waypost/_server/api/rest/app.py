@@ -27,7 +27,7 @@ from waypost._server.api.rest.errors import error_response
 from waypost._server.api.rest.handlers import etag, has_current, service_response
 from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
-from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH, is_for_console
+from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVICES_PATH
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.registry.chunking import is_large
 from waypost._server.registry.operations.reachability import BackgroundTests
@@ -186,7 +186,7 @@ class RestApi(HttpApi[Operation]):
     async def token_hashes_of(self, request: Request) -> list[bytes]:
         """Return the token hash of a console login or session, if the console uses the route."""
         route, _ = self._route_of(request)
-        if route is None or not is_for_console(route):
+        if route is None or route.handler not in CONSOLE_HANDLERS:
             return []
         return await login.token_hashes_of(
             self.registry.logins, request, is_login=route.handler is login.log_in

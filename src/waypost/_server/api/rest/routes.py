@@ -498,16 +498,13 @@ OPERATIONS: Final = (
     *_CONSOLE_OPERATIONS,
 )
 
-_CONSOLE_HANDLERS: Final = {
-    *(operation.handler for operation in _CONSOLE_OPERATIONS),
+CONSOLE_HANDLERS: Final = {
+    *(operation.handler for operation in (*_CONSOLE_OPERATIONS, *_ROLLOUT_OPERATIONS)),
     *(handlers.status, handlers.list_services, handlers.resolve, handlers.list_checks),
     *(handlers.drain, handlers.undrain, handlers.deregister),
-}
-_TRAFFIC_SEGMENTS: Final = {"traffic", "split", "splits", "rollout", "rollouts"}
+    *(splits.list_splits, splits.get_split, splits.put_split, splits.remove_split),
+} - {console.put_override, console.drop_override}
+"""The handlers that accept the console's session cookie.
 
-
-def is_for_console(operation: Operation) -> bool:
-    """Return True if the console uses an operation, which therefore accepts its session cookie."""
-    return operation.handler in _CONSOLE_HANDLERS or not _TRAFFIC_SEGMENTS.isdisjoint(
-        operation.path.split("/")
-    )
+The console does not replace whole overrides, whose metadata can publish an instance under any name.
+"""

@@ -60,24 +60,24 @@ async function logOut() {
     await send("DELETE", PATH);
     restart(t("You have logged out.", "你已退出登录。"));
   } catch (error) {
-    if (error.status === 401) restart("");
     const until = timeText(session.ends_ms);
     const warning = t(
       `The cluster could not record the logout, so the session stays valid until ${until}. ${error.message}`,
       `集群未能记录此次退出，该会话在 ${until} 之前仍然有效。${error.message}`,
     );
-    // If no node responded, the browser still has the cookie, and a reload would hide the warning.
+    // The login page cannot show this, because the browser keeps its session if no node responded.
     if (error.status !== 401) alert(warning);
     restart("");
   }
 }
 
-/** Returns the header's elements for the current user. */
+/** Returns the header's element for the current user. */
 export function account() {
   const button = (text, onclick) => h("button", { type: "button", onclick }, text);
-  const name = session.name && h("small", { title: t("Your identity", "当前身份") }, session.name);
-  if (session.ends_ms) return [name, button(t("Log out", "退出登录"), logOut)];
-  return [name, session.login_refusal === "" && button(t("Log in", "登录"), () => restart(""))];
+  const { name, ends_ms, login_refusal } = session;
+  if (ends_ms) return button(t(`Log out (${name})`, `退出登录（${name}）`), logOut);
+  if (login_refusal === "") return button(t("Log in", "登录"), () => restart(""));
+  return name && h("small", t(`Identity: ${name}`, `身份：${name}`));
 }
 
 /** Shows the login page, and resolves when this tab or another one has logged in. */
@@ -96,7 +96,7 @@ async function showPage(notice) {
       if (now.ends_ms || (isLockedOut(session) && !isLockedOut(now))) resolve(Object.assign(session, now));
       return now.ends_ms;
     }
-    timer = setInterval(() => session.name === "" && "ends_ms" in session && proceed().catch(() => {}), CHECK_MS);
+    timer = setInterval(() => proceed().catch(() => {}), CHECK_MS);
     const canLogIn = isSecureContext && !session.login_refusal;
     const back = h("button", { type: "button", onclick: resolve }, t("Continue without logging in", "不登录，继续"));
     main.replaceChildren(
@@ -117,7 +117,8 @@ async function showPage(notice) {
 
 function form(proceed) {
   const problem = h("p.bad", { role: "alert" });
-  const input = h("input", { type: "password", required: "", autocomplete: "current-password", style: "width: 100%" });
+  const style = "width: 100%; margin-top: 6px";
+  const input = h("input", { type: "password", required: "", autocomplete: "current-password", style });
   async function onsubmit(event) {
     event.preventDefault();
     update(problem);
