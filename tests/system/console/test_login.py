@@ -161,7 +161,7 @@ def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page
     for view in VIEWS:
         page.goto(f"{origin}/below/#/{view}")
         page.reload()  # Otherwise, the previous view could satisfy the expectation.
-        expect(page.locator("main section").first).to_be_visible()
+        expect(page.locator("main h1")).to_be_visible()
     assert refused == []
 
 
