@@ -11,6 +11,7 @@ import json
 import os
 import random
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -29,7 +30,9 @@ from tests.system.procedures.machines import Machines, until
 OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"
 PORTS = {OLD: 8014, FAILING: 8015, SLOW: 8016, GOOD: 8017}
 CALLS_PER_S = 200
-ETCD = "http://10.77.0.254:2379"
+ETCD_HOST = "10.77.0.254"
+ETCD = f"https://{ETCD_HOST}:2379"
+ETCDCTL = f"etcdctl --endpoints {ETCD} --cacert etcd.pem --cert etcd.pem --key etcd.key"
 
 
 def provide(version: str) -> None:
@@ -52,14 +55,19 @@ def provide(version: str) -> None:
 
 
 async def consume() -> None:
-    """Make a third of the calls, at a steady rate."""
-    transport, loop = waypost.httpx.AsyncTransport(), asyncio.get_running_loop()
-    async with httpx.AsyncClient(transport=transport) as client, asyncio.TaskGroup() as calls:
-        due_s = loop.time()
+    """Make a third of the calls. An overloaded machine lowers the rate."""
+
+    async def call_steadily(phase_s: float) -> None:
+        await asyncio.sleep(phase_s)
         while True:
-            calls.create_task(client.get("http://orders/", timeout=30))
-            due_s = max(due_s + 3 / CALLS_PER_S, loop.time() - 0.1)
-            await asyncio.sleep(due_s - loop.time())
+            pause = asyncio.create_task(asyncio.sleep(interval_s))
+            await client.get("http://orders/", timeout=None)
+            await pause
+
+    tasks = 10
+    interval_s = 3 * tasks / CALLS_PER_S
+    async with httpx.AsyncClient(transport=waypost.httpx.AsyncTransport()) as client:
+        await asyncio.gather(*(call_steadily(interval_s * n / tasks) for n in range(tasks)))
 
 
 @contextmanager
@@ -72,24 +80,29 @@ def running(*command: str, server: str = "") -> Iterator["subprocess.Popen[str]"
             process.kill()
 
 
+def start_etcd(m: Machines) -> list[str]:
+    """Start an etcd that requires a client certificate, and return a node's options for it."""
+    certify = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=etcd -keyout etcd.key"
+    certify += f" -out etcd.pem -addext subjectAltName=IP:{ETCD_HOST}"
+    subprocess.run(certify.split(), check=True, capture_output=True)
+    serve = f"etcd --listen-client-urls {ETCD} --advertise-client-urls {ETCD} --client-cert-auth"
+    serve += " --cert-file etcd.pem --key-file etcd.key --trusted-ca-file etcd.pem"
+    m.enter_context(running("sh", "-c", f"exec {serve} 2>etcd.log"))
+    until(lambda: etcdctl("endpoint health").returncode == 0)
+    return f"--etcd {ETCD} --etcd-ca etcd.pem --etcd-cert etcd.pem --etcd-key etcd.key".split()
+
+
+def etcdctl(arguments: str) -> "subprocess.CompletedProcess[str]":
+    command, environment = f"{ETCDCTL} {arguments}".split(), {"PATH": os.environ["PATH"]}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
 class Scenario:
     def __init__(self, m: Machines, engine: str) -> None:
         self.m, self.engine = m, engine
         Path("secret").write_text(m.call("a", "cluster", "secret").out)
         members = ",".join(f"{name}={m.hosts[name]}:8300" for name in "abc")
-        log = ["--cluster", members]
-        if engine == "etcd":
-            urls = f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}"
-            m.enter_context(running("sh", "-c", 'exec "$@" 2>etcd.log', "-", "etcd", *urls))
-            until(
-                lambda: (
-                    subprocess.run(
-                        ["curl", "-sfo/dev/null", "--noproxy", "*", f"{ETCD}/health"], check=False
-                    ).returncode
-                    == 0
-                )
-            )
-            log = ["--etcd", ETCD]
+        log = ["--cluster", members] if engine == "raft" else start_etcd(m)
         for name in "abc":
             m.started_with[name] = ["serve", "--name", name, "--secret-file", "secret", *log]
             m.started_with[name] += ["--host", m.hosts[name]]
@@ -154,11 +167,15 @@ class Scenario:
     def coordinator(self) -> str:
         if self.engine == "raft":
             return str(self.waypost("status").json["leader"])
-        command = "etcdctl", "--endpoints", ETCD, "get", "--print-value-only", "/waypost/expirer"
-        return subprocess.check_output(command, env={"PATH": os.defpath})[:1].decode()
+        keys = etcdctl("get --prefix --keys-only /waypost").stdout.split()
+        (expirer,) = (key for key in keys if key.endswith("/expirer"))
+        return etcdctl(f"get --print-value-only {expirer}").stdout.split()[0]
 
 
 def main(engine: str, directory: str) -> None:
+    # A rollout can wait forever. End before the test's timeout, so that the processes are killed.
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.alarm(300)
     with Machines(Path(directory)) as m:
         try:
             scenario = Scenario(m, engine)
@@ -166,6 +183,7 @@ def main(engine: str, directory: str) -> None:
             scenario.roll_back(SLOW, "is slower")
             scenario.complete_despite_leader_loss()
         except BaseException:
+            print(m.call("c", "rollout", "status", "orders", "--secret-file", "secret"))
             for name in m.started_with:
                 print(f"--- {name}", *m.log(name).splitlines()[-15:], sep="\n")
             raise

@@ -1,0 +1,54 @@
+"""A rollout uses the reports that any node receives, and survives the loss of a node."""
+
+import asyncio
+
+from tests.system.contract.clusters import Cluster, eventually
+from tests.system.contract.engines import KEEPING, on
+
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost.model import Instance
+
+
+async def start(cluster: Cluster, service: str) -> None:
+    registry = cluster.up[cluster.names[0]].registry
+    for version in "12":
+        instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
+        await registry.register(instance, ttl_ms=0)
+    await registry.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
+
+
+async def report_until_ended(cluster: Cluster, service: str, errors: int) -> RolloutStatus:
+    """Report calls at a node that does not write the decisions, if there is such a node."""
+    server = min(cluster.up.values(), key=lambda each: each.node.is_coordinator)
+    request = RolloutRequest(service, "status")
+
+    async def has_ended() -> bool:
+        for identity in "shop", "mail":
+            new = InstanceCounts("i2", "2", Counts(50, errors, {9: 50 - errors}))
+            old = InstanceCounts("i1", "1", Counts(450, 0, {9: 450}))
+            server.node.traffic.report(identity, TrafficReport("c", 200, {service: [new, old]}))
+        await asyncio.sleep(0.2)
+        return not (await server.registry.rollouts.handle(request)).is_active
+
+    await eventually(has_ended)
+    return await server.registry.rollouts.handle(request)
+
+
+async def test_errors_at_another_node_cause_a_rollback(cluster: Cluster, service: str) -> None:
+    await start(cluster, service)
+
+    ended = await report_until_ended(cluster, service, errors=20)
+
+    assert (ended.state, ended.shares) == ("rolled_back", {"1": 100, "2": 0})
+
+
+@on(KEEPING)
+async def test_rollout_completes_after_a_crash(rough: Cluster, service: str) -> None:
+    await start(rough, service)
+    victim = max(rough.up, key=lambda name: rough.up[name].node.is_coordinator)
+
+    await rough.kill(victim)
+    await (rough.led() if rough.engine.outlives else rough.start(victim))
+
+    assert (await report_until_ended(rough, service, errors=0)).shares == {"1": 0, "2": 100}
