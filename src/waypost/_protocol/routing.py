@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.field_limits import validate_fields
 from waypost.errors import Invalid
@@ -67,6 +68,12 @@ class RoutingRule(msgspec.Struct, frozen=True):
     revision: Revision = 0
     """The revision at which the rule was stored."""
 
+    def anonymous(self) -> "RoutingRule":
+        """Return the rule without the names of identities, which only operators may see."""
+        if self.rollout is None:
+            return self
+        return replace(self, rollout=replace(self.rollout, overruled=(), disputed_by=""))
+
     def shares_among(self, available: Collection[str]) -> dict[str, float]:
         """Return each version's fraction of the calls, given the versions that can serve them.
 
@@ -112,7 +119,7 @@ class SplitList(msgspec.Struct, frozen=True):
 
 def split_of(service: ServiceName, rule: RoutingRule | None) -> Split:
     """Return a service's rule in the form that the APIs show."""
-    rule = rule or RoutingRule({})
+    rule = (rule or RoutingRule({})).anonymous()
     return Split(service, rule.shares, rule.allows_pinning, rule.rollout, rule.revision)
 
 

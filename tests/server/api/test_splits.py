@@ -18,6 +18,7 @@ from waypost._server.registry.operations import routing
 from waypost.errors import Invalid, Rejected
 
 SPLIT = "/api/v1/services/orders/split"
+ROLLOUT = "/api/v1/services/orders/rollout"
 SHARES = {"1": 95.0, "2": 5.0}
 GRANTS = {
     "admin": Grants(admin=True),
@@ -222,3 +223,26 @@ async def test_rule_of_a_service_without_instances_does_not_make_it_missing(
     await server.registry.routing.set_split("orders", SHARES)
 
     assert (await server.request("/api/v1/overview")).json()["matching"] == 0
+
+
+async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> None:
+    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+    await enforce(server)
+
+    async def shows(name: str, path: str) -> bool:
+        response = await server.request(path, headers=bearer(name))
+        return "mallory" in response.raise_for_status().text
+
+    assert await shows("ops", ROLLOUT)
+    for path in ROLLOUT, SPLIT, "/api/v1/history?service=orders":
+        assert not await shows("provider", path)
+
+
+async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: Mounted) -> None:
+    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+
+    await server.request(f"{ROLLOUT}/resume", method="POST")
+
+    rollout = server.server.node.catalog.routing_rules["orders"].rollout
+    assert rollout is not None
+    assert (rollout.state, rollout.overruled, rollout.disputed_by) == ("running", ("mallory",), "")

@@ -138,7 +138,7 @@ class NativeWatch:
             rule = catalog.routing(self._ruled) if catalog.shows(self._ruled) else None
             if rule is not self._rule:
                 self._rule = rule
-                self._connection.send(wire.RULE, self._id, wire.encode(rule))
+                self._connection.send(wire.RULE, self._id, wire.encode(rule and rule.anonymous()))
 
     def send_weights(self, body: bytes) -> None:
         if not self.is_slow:
