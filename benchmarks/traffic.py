@@ -5,6 +5,7 @@ part, all consumers are connected to one node of a secured cluster, which relays
 """
 
 import asyncio
+import logging
 import multiprocessing
 import random
 import statistics
@@ -104,7 +105,7 @@ async def measure_nodes(cluster: OurCluster, provider: str, consumers: list[str]
             )
             for n, connection in enumerate(connections)
         ]
-        await asyncio.sleep(SECONDS)
+        await asyncio.sleep(1.5 * SECONDS)  # The nodes adjust the interval meanwhile.
         intervals_s.clear()
         busy = await core_shares(cluster)
         for task in tasks:
@@ -116,6 +117,7 @@ async def measure_nodes(cluster: OurCluster, provider: str, consumers: list[str]
 
 
 def main(*only: str) -> int:
+    logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Nothing listens on port 1.
     are_met: list[bool] = []
     if "nodes" not in only:
         with ours() as node:

@@ -6,7 +6,10 @@ Reports contain no URLs, headers or payloads.
 The histogram has fixed logarithmic buckets, so histograms from different consumers can be added.
 """
 
-from math import log2
+from bisect import bisect_right
+from collections.abc import Callable
+from functools import partial
+from math import ceil, exp2
 from typing import Final
 
 import msgspec
@@ -28,16 +31,19 @@ REPORT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a report, which leaves room for full histograms and long names."""
 
 
-def bucket_of(elapsed_ns: int) -> int:
-    """Return the index of the histogram bucket for a latency."""
-    if elapsed_ns < _FIRST_BOUND_NS:
-        return 0
-    return min(BUCKETS - 1, 1 + int(BUCKETS_PER_DOUBLING * log2(elapsed_ns / _FIRST_BOUND_NS)))
+_BOUNDS_NS: Final = [
+    ceil(_FIRST_BOUND_NS * 2 ** (bucket / BUCKETS_PER_DOUBLING)) for bucket in range(BUCKETS - 1)
+]
+bucket_of: Final[Callable[[int], int]] = partial(bisect_right, _BOUNDS_NS)
+"""Return the histogram bucket for a latency in nanoseconds.
+
+Every call uses this function, so it runs no Python code.
+"""
 
 
 def upper_bound_s(bucket: float) -> float:
     """Return the latency at which a bucket ends, in seconds."""
-    return _FIRST_BOUND_NS / 1e9 * 2.0 ** (bucket / BUCKETS_PER_DOUBLING)
+    return _FIRST_BOUND_NS / 1e9 * exp2(bucket / BUCKETS_PER_DOUBLING)
 
 
 class Counts(msgspec.Struct, array_like=True, gc=False):

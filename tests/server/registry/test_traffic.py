@@ -87,6 +87,7 @@ async def test_rate_is_steady_whenever_it_is_reported_or_read(phase_s: float) ->
 
     assert len(rates) > 24
     assert rates == pytest.approx([2_000] * len(rates), rel=0.002)
+    assert (await lab.read()).instances[0].current.rate == pytest.approx(2_000, rel=0.002)
     series = [rate for rate in (await lab.read()).series.rate if rate][1:]
     assert series == pytest.approx([2_000] * len(series), rel=0.002)
 

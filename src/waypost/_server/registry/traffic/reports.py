@@ -26,12 +26,13 @@ from waypost._server.registry.traffic.store import SLOT_S, Reporter, TrafficStor
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 
-ROWS_PER_S: Final = 9_000
+ROWS_PER_S: Final = 4_000
 """The rate of reported instances above which clients report less often. It takes 4% of a core."""
-ROWS_PER_SLOT_MAX: Final = 4 * ROWS_PER_S * SLOT_S
+ROWS_PER_SLOT_MAX: Final = 360_000
 """The number of rows from a node's own clients above which it rejects the busiest identities.
 
-The limit protects the peers from clients that ignore the interval.
+The limit protects the peers from clients that ignore the interval. It allows 20,000 clients with
+a few instances each.
 """
 INTERVAL_S_MAX: Final = 15.0
 """The longest interval between reports, so that a rollout still sees a failure soon."""

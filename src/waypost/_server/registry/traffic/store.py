@@ -94,7 +94,10 @@ class ServiceSlot:
         """The sums by version and identity. Closing the slot replaces them with ``versions``."""
         self.versions: dict[str, Sums] = {}
         self.instances: dict[tuple[InstanceId, str], Sums] = {}
-        """The sums by instance and version."""
+        """The sums by instance and version, of the reports that begin in this slot.
+
+        The id is "" for instances that are not registered.
+        """
         self.consumers: dict[tuple[str, str], Sums] = {}
         """The uncapped sums by consumer and identity."""
         self.capped: set[str] = set()
@@ -199,11 +202,13 @@ class TrafficStore:
             _add_totals(opened, slot, reporter, by_version, share)
             if not slot.reported:  # The service may have no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
-            weight = service.verdict.weights.get(reporter.identity, 1.0)
-            latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
-            _add_instances(
-                opened, slot, reporter.identity, rows, (share * weight, share * latency_weight)
-            )
+            if rows:  # Dividing the instances among the slots would double the cost of a report.
+                share = (ended_s - from_s) / (ended_s - began_s)
+                weight = service.verdict.weights.get(reporter.identity, 1.0)
+                latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
+                shares = share * weight, share * latency_weight
+                _add_instances(opened, slot, reporter.identity, rows, shares)
+                rows = []
 
     def note_dropped(self, name: ServiceName, now_s: float) -> None:
         """Mark the figures of a service as partial, because a report was not stored."""
@@ -367,12 +372,11 @@ def _add_instances(
 ) -> None:
     instances = slot.instances
     for row in rows:
-        if row.id:
-            key = row.id, row.version
-            if sums := instances.get(key) or opened.detail_rows.create(instances, key, identity):
-                sums.add_counts(row.counts, *shares)
-            else:
-                slot.is_partial = True
+        key = row.id, row.version
+        if sums := instances.get(key) or opened.detail_rows.create(instances, key, identity):
+            sums.add_counts(row.counts, *shares)
+        else:
+            slot.is_partial = True
 
 
 def _close(service: StoredService, number: int, slot: ServiceSlot) -> Steps[None]:

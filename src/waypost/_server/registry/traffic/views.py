@@ -59,7 +59,7 @@ async def service_traffic(
         async for version, each in cooperatively(list(service.versions.items()) if service else ())
     }
     versions = await _figures(window, (p for slot in window.slots for p in slot.versions.items()))
-    instances = await _figures(window, (p for slot in window.slots for p in slot.instances.items()))
+    instances = await _instance_traffic(window)
     return ServiceTraffic(
         traffic.is_collected,
         summary.is_partial if summary else _has_dropped(traffic),
@@ -73,9 +73,22 @@ async def service_traffic(
             for version, each in series.items()
             if any(each.rate)
         ],
-        [InstanceTraffic(*key, each) async for key, each in cooperatively(instances.items())],
+        instances,
         None if shown_as is None else await consumer_traffic(window, shown_as),
     )
+
+
+async def _instance_traffic(window: Window) -> list[InstanceTraffic]:
+    parts = [part for slot in window.slots for part in slot.instances.items()]
+    if not parts:
+        return []
+    # These sums include whole reports, so scale their rates to add up to that of the service.
+    total = sum(sums.requests for slot in window.slots for sums in slot.versions.values())
+    seconds = window.seconds * sum(sums.requests for _, sums in parts) / total
+    figures = await _figures(window._replace(seconds=seconds), parts)
+    return [
+        InstanceTraffic(*key, each) async for key, each in cooperatively(figures.items()) if key[0]
+    ]
 
 
 async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> list[ConsumerTraffic]:
