@@ -247,3 +247,10 @@ class Overview(msgspec.Struct, frozen=True):
     """The matching services, least healthy first."""
     failures: dict[str, Failure] = {}
     """One unhealthy instance of each listed service that has any."""
+    splits: dict[str, Split] = {}
+    """The split of each listed service that has one."""
+    with_errors: int | None = None
+    """The number of matching services that fail at least 1% of their reported attempts.
+
+    The value is None if no matching service has reports.
+    """

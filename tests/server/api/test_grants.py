@@ -108,6 +108,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/past/{service}": [Attempt("see", "/api/v1/past/orders?health=any")],
     "GET /api/v1/traffic": [Attempt("list", "/api/v1/traffic")],
     "GET /api/v1/services/{service}/traffic": [Attempt("see", "/api/v1/services/orders/traffic")],
+    "GET /api/v1/releases/{service}": [Attempt("see", "/api/v1/releases/orders")],
     "GET /api/v1/calls/{service}": [Attempt("change", "/api/v1/calls/orders")],
     "POST /api/v1/keys": [
         Attempt("change", "/api/v1/keys", {"key": "orders/new", "value": "", "revision": 0})

@@ -1,7 +1,7 @@
 """Take screenshots of every console page, on three real nodes with real traffic.
 
 Run ``python -m tests.system.console.screenshots FOLDER [--services 1000] [--seconds 180]``. The
-picture in the README is ``service-desktop.png``.
+picture in the README is the top of ``service-desktop.png``, reduced to 128 colors.
 """
 
 import argparse
@@ -14,22 +14,35 @@ from pathlib import Path
 import httpx2
 
 from tests.system.console.browser import VIEWS, chromium, faults_of
-from tests.system.console.shop import SHOP, Shop, shop_of
+from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from tests.system.processes.cluster import ClusterProcesses
+from waypost import Registration
 
 SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
 
 
 async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
-    """Give the pages something to show: keys, a clean shutdown and a new version."""
+    """Give the pages something to show: keys, a clean shutdown, a rollback and a rollout."""
+
+    async def roll_out(version: str, numbers: range, service: Service) -> list[Registration]:
+        added = [await shop.add("orders", number, service, version) for number in numbers]
+        plan = {"version": version, "steps": [5, 25, 50, 100], "hold_ms": round(seconds * 170)}
+        (await http.put("services/orders/rollout", json=plan)).raise_for_status()
+        return added
+
     for number in range(70):
         body = {"key": f"config/flag-{number}", "value": "on", "revision": 0}
         (await http.post("keys", json=body)).raise_for_status()
-    await asyncio.sleep(seconds / 4)
-    await (await shop.add("cart", 3, SHOP["cart"], "1.4.2")).deregister()
-    for number in (5, 6):
-        await shop.add("orders", number, SHOP["orders"]._replace(latency_ms=12), "2.15")
-    await asyncio.sleep(seconds * 3 / 4)
+    await asyncio.sleep(seconds * 0.2)
+    faulty = await roll_out("2.15", range(5, 7), SHOP["orders"]._replace(error_rate=0.2))
+    while (await http.get("services/orders/rollout")).json()["state"] == "running":
+        await asyncio.sleep(1)
+    await asyncio.sleep(seconds * 0.1)
+    for instance in faulty:
+        await instance.deregister()
+    await asyncio.sleep(seconds * 0.1)
+    await roll_out("2.16", range(7, 9), SHOP["orders"]._replace(latency_ms=12))
+    await asyncio.sleep(seconds * 0.47)
 
 
 def photograph(url: str, folder: Path, only: str) -> None:
@@ -37,7 +50,7 @@ def photograph(url: str, folder: Path, only: str) -> None:
         for screen, (width, height, scheme) in SCREENS.items():
             page.set_viewport_size({"width": width, "height": height})
             page.emulate_media(color_scheme=scheme)
-            for view in (*VIEWS, "service?service=stock", "dependencies?service=orders"):
+            for view in (*VIEWS, "service?service=stock", "dependencies?service=accounts"):
                 name = view.replace("?service=orders", "", view in VIEWS)
                 name = "".join(each if each.isalnum() else "-" for each in name)
                 if only in name:

@@ -1,7 +1,9 @@
 """A sample shop whose services call each other over real connections, for the screenshots."""
 
 import asyncio
+import math
 import random
+import time
 from contextlib import AsyncExitStack, suppress
 from typing import NamedTuple
 
@@ -53,7 +55,7 @@ def shop_of(size: int) -> dict[str, Service]:
     names = [f"{TEAMS[n % len(TEAMS)]}-worker-{n}" for n in range(size - len(SHOP))]
     calling = {
         name: Service(2, 10, dict.fromkeys(("accounts", names[-n - 1], names[n + 1]), 0.1))
-        for n, name in enumerate(names[: len(names) // 8])
+        for n, name in enumerate(names[: len(names) // 16])
     }
     return SHOP | dict.fromkeys(names, Service(2, 10)) | calling
 
@@ -84,8 +86,11 @@ class Shop:
                     httpx2.AsyncClient(transport=transport)
                 )
                 for callee, rate in service.calls.items():
-                    task = asyncio.create_task(self._keep_calling(http, callee, rate))
-                    self._stack.callback(task.cancel)
+                    # Each caller waits for its response, so a busy machine only lowers the rate.
+                    callers = math.ceil(rate / 8)
+                    for _ in range(callers):
+                        task = asyncio.create_task(self._keep_calling(http, callee, rate / callers))
+                        self._stack.callback(task.cancel)
 
     async def _connect(self) -> waypost.Registry:
         client = waypost.connect(random.choice(self._nodes), cache_dir=None, timeout=60)
@@ -118,11 +123,8 @@ class Shop:
         )
 
     async def _keep_calling(self, http: httpx2.AsyncClient, service: str, rate: float) -> None:
-        async def call() -> None:
+        while True:
+            due_s = time.monotonic() + random.uniform(0.5, 1.5) / rate
             with suppress(httpx2.HTTPError, WaypostError):
                 await http.get(f"http://{service}/")
-
-        async with asyncio.TaskGroup() as calls:
-            while True:
-                await asyncio.sleep(random.uniform(0.5, 1.5) / rate)
-                calls.create_task(call())
+            await asyncio.sleep(due_s - time.monotonic())

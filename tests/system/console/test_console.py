@@ -56,6 +56,7 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
         assert page.evaluate(EDGES_BEHIND_BOXES) == 0
         page.locator(".graph a", has_text="billing").click()
         expect(page.locator(".graph .edge")).to_have_count(1)
+        expect(page.locator(".graph .route")).to_contain_text(re.compile(r"[\d.]+/s"))
         page.goto(f"{url}#/cluster?tab=consensus")
         expect(main).to_contain_text("Committed after")
         page.get_by_role("button", name="Kill the leader").click()

@@ -148,7 +148,7 @@ _REST = {
         *(f"GET /api/v1/{path}" for path in ("past/{service}", "calls/{service}", "services")),
         *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status", "overrides")),
         *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
-        "GET /api/v1/cluster",
+        *("GET /api/v1/cluster", "GET /api/v1/releases/{service}"),
         *(f"GET /api/v1/{path}" for path in ("traffic", "services/{service}/traffic")),
         *(f"GET /{path}" for path in ("healthz", "readyz", "metrics", "openapi.json", "")),
         of=_PLAIN,

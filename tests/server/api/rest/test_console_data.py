@@ -4,13 +4,16 @@ import re
 from hashlib import sha256
 from importlib import resources
 
+import pytest
 from tests.server.api.mounted import Mounted
 from tests.server.api.rest.world import World, of
 
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.traffic import Counts
 from waypost._protocol.wire import AccessRequest, AgentReport
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost._server.registry.traffic.store import SLOT_S, Reporter
 
 
 async def test_libraries_are_unmodified_compressed_and_cached(world: World) -> None:
@@ -69,6 +72,49 @@ async def test_pages_list_each_service_and_key_once(world: World) -> None:
         page = await world.get(f"/api/v1/keys?limit=2&after={after}")
         assert [each["key"] for each in page["keys"]] == list(names)
         assert page["has_more"] == (names != "e")
+
+
+async def test_only_a_new_version_counts_as_a_deployment(world: World) -> None:
+    await world.register("orders", "a", version="1")
+    await world.delete(f"{of('orders')}/instances/a", 200)
+    for name, version in (("a", "1"), ("b", "1"), ("a", "2"), ("b", "2"), ("b", "1"), ("c", "")):
+        await world.register("orders", name, version=version)
+    await world.put(f"{of('orders')}/split", {"shares": {"2": 100}}, 200)
+
+    releases = await world.get("/api/v1/releases/orders")
+
+    assert [each["version"] for each in releases["deployments"]] == ["1", "2", "1"]
+    assert [each["split"]["shares"] for each in releases["splits"]] == [{"2": 100}]
+    assert (await world.get("/api/v1/overview"))["splits"]["orders"]["shares"] == {"2": 100}
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"),
+    [
+        ("health", ["down", "failing", "busy", "slow", "quiet"]),
+        ("rate", ["busy", "failing", "slow", "down", "quiet"]),
+        ("errors", ["failing", "busy", "slow", "down", "quiet"]),
+        ("p99", ["slow", "busy", "failing", "down", "quiet"]),
+    ],
+)
+async def test_overview_is_sorted_by_traffic(world: World, order: str, expected: list[str]) -> None:
+    for name in sorted(expected):
+        await world.register(name, "1", health="critical" if name == "down" else "passing")
+    assert (await world.get("/api/v1/overview"))["with_errors"] is None
+    store = world.node.traffic.store
+    for name, counts in (
+        ("busy", Counts(900, 0, {20: 900})),
+        ("failing", Counts(100, 2, {10: 98})),
+        ("slow", Counts(10, 0, {40: 10})),
+    ):
+        period = (store.end * SLOT_S, (store.end + 1) * SLOT_S)
+        store.add(Reporter("", "web", is_own=True), name, [], {"": counts}, period)
+    list(store.close_until((store.end + 1) * SLOT_S))
+
+    overview = await world.get(f"/api/v1/overview?order={order}")
+
+    assert [each["service"] for each in overview["services"]] == expected
+    assert overview["with_errors"] == 1
 
 
 async def test_cluster_report_lists_dead_agents_first(world: World) -> None:

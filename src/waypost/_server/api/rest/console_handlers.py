@@ -29,6 +29,7 @@ from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.chunking import cooperatively, json_array, select_in_slices
 from waypost._server.registry.diagnostics.failures import failures_of
 from waypost._server.registry.diagnostics.history import NOW_MS
+from waypost._server.registry.diagnostics.ranking import ORDERS
 from waypost.errors import Invalid, Rejected
 from waypost.model import Query, Revision, validate_service
 from waypost.model._limits import WEIGHT_MAX
@@ -176,6 +177,8 @@ async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
 async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
+    if (order := call.query.one("order") or "health") not in ORDERS:
+        raise Invalid(f"The order is unknown. Use one of {', '.join(ORDERS)}.", field="order")
     return status_response(
         await registry.diagnostics.overview(
             registry.status(),
@@ -183,6 +186,7 @@ async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
             name,
             None if query == Query("any") else query,
             call.query.number("offset"),
+            order,
         )
     )
 
@@ -214,6 +218,10 @@ async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
         *await json_array(map(msgspec.json.encode, failures), b"", b"]}"),
     ]
     return response_of(chunks, b"application/json", [])
+
+
+async def releases(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(await call.registry.diagnostics.releases(call.service))
 
 
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:

@@ -43,6 +43,8 @@ from waypost._server.registry.diagnostics.overview import (
     Graph,
     SampledCalls,
 )
+from waypost._server.registry.diagnostics.ranking import ORDERS
+from waypost._server.registry.diagnostics.releases import Releases
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -115,6 +117,11 @@ _CONSOLE_OPERATIONS: Final = (
         "Get the cluster members and the least healthy services",
         Overview,
         Parameter("name", "Only include services whose name contains this text."),
+        Parameter(
+            "order",
+            "The order of the services.",
+            {"type": "string", "enum": list(ORDERS), "default": "health"},
+        ),
         _LIMIT,
         _OFFSET,
         _HEALTH,
@@ -139,6 +146,12 @@ _CONSOLE_OPERATIONS: Final = (
         Parameter("at", _TIME_FORMAT),
         _HEALTH,
         *_CONDITIONS,
+    ),
+    _read(
+        "/api/v1/releases/{service}",
+        console.releases,
+        "Get the deployments and splits of a service during the last hour",
+        Releases,
     ),
     _read(
         "/api/v1/cluster",

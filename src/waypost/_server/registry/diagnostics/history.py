@@ -59,7 +59,7 @@ async def changes_of(
                     )
         if len(found) >= request.limit:
             return PastChanges(found, entry.revision)
-    return PastChanges(found, is_complete=_begins_ms(history) <= request.time_ms)
+    return PastChanges(found, is_complete=begins_ms(history) <= request.time_ms)
 
 
 async def with_splits(
@@ -103,11 +103,11 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     """
     if time_ms >= NOW_MS:
         return PastService([each async for each in cooperatively(catalog.records(service))], [])
-    if time_ms < (begins_ms := _begins_ms(catalog.history)):
-        begins = datetime.fromtimestamp(begins_ms / 1000, UTC)
+    if time_ms < (first_ms := begins_ms(catalog.history)):
+        begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
     # Capture both sources before pausing, so that the history ends where the records begin.
-    present, rows = catalog.records(service), _rows(catalog.history, service, catalog.revision)
+    present, rows = catalog.records(service), rows_of(catalog.history, service, catalog.revision)
     records = {record.instance.id: record async for record in cooperatively(present)}
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
@@ -125,9 +125,10 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     return PastService(list(records.values()), sorted(uncertain))
 
 
-def _rows(
+def rows_of(
     history: History, service: ServiceName, last: int
 ) -> Iterator[tuple[int, ChangeKind, Row]]:
+    """Yield the time, kind and row of a service's changes, from revision ``last`` backward."""
     for entry in history.backwards(service, last + 1):
         for name, kind, _, row in reversed(entry.changes):
             if name == service:
@@ -138,6 +139,6 @@ def _time_ms(entry: EntryChanges) -> int:
     return entry.wall_ms or entry.at_ms
 
 
-def _begins_ms(history: History) -> int:
+def begins_ms(history: History) -> int:
     """Return the start time of the retained history, or 0 if no history has been discarded."""
     return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)

@@ -19,6 +19,7 @@ from waypost._protocol.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
+from waypost._protocol.routing import split_of
 from waypost._server.catalog.permissions import may_request
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
@@ -33,7 +34,10 @@ from waypost._server.registry.diagnostics.node_reports import (
     NodeReport,
     gather_reports,
 )
+from waypost._server.registry.diagnostics.ranking import ORDERS, has_errors
+from waypost._server.registry.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.registry.node import Node
+from waypost._server.registry.traffic.store import SLOT_S, SLOTS
 from waypost._server.registry.traffic.views import consumer_traffic, service_traffic, traffic_list
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
@@ -103,6 +107,19 @@ class Diagnostics:
         self._require(service)
         return await past.service_at(self._node.catalog, service, time_ms)
 
+    async def releases(self, service: str) -> Releases:
+        """Return a service's deployments and splits during the hour that its traffic covers."""
+        self._require(service)
+        catalog, since_ms = self._node.catalog, self._node.wall_ms() - SLOTS * SLOT_S * 1000
+        page = await past.with_splits(
+            PastChanges([]),
+            catalog.rule_history,
+            wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
+            self._visible().catalog.shows,
+            _may_inspect,
+        )
+        return Releases(await deployments_of(catalog, service, since_ms), page.splits)
+
     def _require(self, service: str) -> None:
         self._node.admit("list")
         if service:
@@ -115,15 +132,16 @@ class Diagnostics:
         name: str = "",
         query: Query | None = None,
         offset: int = 0,
+        order: str = "health",
     ) -> Overview:
-        """Return the health of the cluster and its ``limit`` least healthy services.
+        """Return the health of the cluster and ``limit`` services, in one of the ``ORDERS``.
 
         Only services whose name contains ``name`` and that have an instance matching ``query`` are
         included. The first ``offset`` services are skipped.
         """
         reports = await gather_reports(self._node, "state")
         missing = {each for report in reports for each in report.missing}
-        services = await self.worst_first(missing, name, query) if limit else []
+        services = await self.worst_first(missing, name, query, order) if limit else []
         down = sum(not each.pickable for each in services)
         degraded = sum(0 < each.pickable < each.instances for each in services)
         principal = PRINCIPAL.get()
@@ -134,14 +152,35 @@ class Diagnostics:
         )
         members = self._members(reports) if may_see else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
-        listed = await self._with_traffic(services[offset : offset + limit])
+        listed = services[offset : offset + limit]
         failures = await self._first_failures(listed)
-        return Overview(status, members, quorum, down, degraded, len(services), listed, failures)
+        routing = self._visible().catalog.routing
+        splits = {
+            each.service: split_of(each.service, rule)
+            async for each in cooperatively(listed)
+            if (rule := routing(each.service))
+        }
+        is_reported = any(each.traffic for each in services)
+        with_errors = sum(map(has_errors, services)) if is_reported else None
+        return Overview(
+            status,
+            members,
+            quorum,
+            down,
+            degraded,
+            len(services),
+            listed,
+            failures,
+            splits,
+            with_errors,
+        )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
         summary = self._node.traffic.store.summary
         return [
-            msgspec.structs.replace(each, traffic=summary(each.service))
+            msgspec.structs.replace(each, traffic=traffic)
+            if (traffic := summary(each.service))
+            else each
             async for each in cooperatively(services)
         ]
 
@@ -155,7 +194,7 @@ class Diagnostics:
         return failures
 
     async def worst_first(
-        self, missing: set[str], name: str = "", query: Query | None = None
+        self, missing: set[str], name: str = "", query: Query | None = None, order: str = "health"
     ) -> list[ServiceHealth]:
         catalog, part = self._visible().catalog, name.lower()
         known = dict.fromkeys([*filter(catalog.shows, sorted(missing)), *catalog.service_names()])
@@ -164,9 +203,7 @@ class Diagnostics:
             names = await self._matching(names, query)
         health = self._node.observers.responses.health
         found = [await health(each) async for each in cooperatively(names)]
-        ranked = await sorted_cooperatively(
-            found, lambda s: (s.pickable / (s.instances or 1), "warning" not in s.by_health)
-        )
+        ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
         return [each async for each in cooperatively(ranked)]
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:

@@ -2,14 +2,18 @@
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { card, table, time } from "./parts.js";
+import { card, cursorPager, PAGE_SIZE, paged, table, time } from "./parts.js";
 import { t } from "./words.js";
 
 export const title = () => t("Tokens and audit", "令牌与审计");
 export const EVERY_MS = 60000;
 
-export async function show(_, { status }) {
-  const [{ identities }, { lines }] = await Promise.all([get("identities"), get("audit")]);
+export async function show({ skipped }, { status }) {
+  const [{ identities }, { lines }] = await Promise.all([
+    get("identities"),
+    get("audit", { offset: skipped, limit: PAGE_SIZE + 1 }), // The extra line shows that more follow.
+  ]);
+  const [listed, pager] = paged(identities, "offset", 20);
   const identity = (each) => [
     each.name,
     each.may,
@@ -48,18 +52,20 @@ export async function show(_, { status }) {
           t("Expires", "到期"),
           t("Instances", "实例数"),
         ],
-        identities.map(identity),
+        listed.map(identity),
         t("No identities.", "还没有身份。"),
       ),
+      pager,
       h("small", t("Manage identities with: ", "修改请用："), "waypost allow · waypost rotate · waypost revoke"),
     ),
     card(
       t("Recent authenticated writes", "最近凭令牌进行的写入"),
       table(
         [t("Time", "时间"), t("Actor", "操作者"), t("Action", "操作")],
-        lines.map(line),
+        lines.slice(0, PAGE_SIZE).map(line),
         t("This node has recorded no authenticated writes in the last 24 hours.", "最近一天内此节点没有记录。"),
       ),
+      cursorPager("skipped", lines.length > PAGE_SIZE && Number(skipped ?? 0) + PAGE_SIZE),
     ),
   ];
 }

@@ -36,7 +36,7 @@ export async function show(place) {
       ),
     ),
     h(
-      "div.row",
+      "div.row.filters",
       choice(
         "service",
         t("Calls to", "被调用的服务"),

@@ -2,6 +2,7 @@
 
 import { get, link } from "./api.js";
 import { h } from "./dom.js";
+import { errorTone, figureCells, figureHeadings, latencyText, percentText, rateText } from "./figures.js";
 import { drawGraph } from "./graph.js";
 import { card, field, paged, serviceLink, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
@@ -15,7 +16,8 @@ export const EVERY_MS = 2000;
 export async function show({ service = "" }) {
   const graph = await get("graph");
   const health = new Map(graph.services.map((each) => [each.service, each]));
-  const rank = (edge) => RANKS[toneOf(health.get(edge.service))] ?? 2;
+  const rank = (edge) =>
+    Math.min(RANKS[toneOf(health.get(edge.service))] ?? 2, RANKS[errorTone(edge.traffic)] ?? 2);
   const wanted = service.trim().toLowerCase();
   const touching = (name) => graph.dependencies.filter((each) => [each.consumer, each.service].includes(name));
   const isExact = touching(wanted).length > 0;
@@ -23,7 +25,8 @@ export async function show({ service = "" }) {
     ? touching(wanted)
     : graph.dependencies.filter((each) => each.consumer.includes(wanted) || each.service.includes(wanted));
   const ranked = matching.toSorted((a, b) => rank(a) - rank(b));
-  const focus = isExact ? wanted : ranked.length > DRAWN_MAX && ranked[0].service;
+  const leastHealthy = ranked.filter((each) => rank(each) === rank(ranked[0]));
+  const focus = isExact ? wanted : ranked.length > DRAWN_MAX && mostUsed(leastHealthy);
   const around = focus ? touching(focus) : matching;
   const worst = new Set(around.toSorted((a, b) => rank(a) - rank(b)).slice(0, DRAWN_MAX));
   const [listed, pager] = paged(ranked);
@@ -36,7 +39,7 @@ export async function show({ service = "" }) {
         field("service", t("Focus on a service", "聚焦某个服务")),
         wanted && h("a", { href: link("dependencies") }, t("Show all", "显示全部")),
       ),
-      h("p.soft", caption(focus, isExact, worst.size, around.length, matching.length)),
+      h("small", caption(focus, isExact, worst.size, around.length, matching.length)),
       worst.size > 0 &&
         (await drawing(
           around.filter((each) => worst.has(each)),
@@ -47,11 +50,17 @@ export async function show({ service = "" }) {
     card(
       t("Dependency list (least healthy first)", "列表（问题最严重的在前）"),
       table(
-        [t("Consumer", "消费者"), t("Service", "调用的服务"), { text: t("Processes", "进程数"), kind: "number" }],
+        [
+          t("Consumer", "消费者"),
+          t("Service", "调用的服务"),
+          { text: t("Processes", "进程数"), kind: "number.optional" },
+          ...figureHeadings(),
+        ],
         listed.map((each) => [
           h("a", { href: link("dependencies", { service: each.consumer }) }, each.consumer),
           serviceLink(each.service),
           each.processes,
+          ...figureCells(each.traffic),
         ]),
         wanted
           ? t("No matching dependencies.", "没有符合条件的依赖。")
@@ -65,11 +74,17 @@ export async function show({ service = "" }) {
   ];
 }
 
+function mostUsed(dependencies) {
+  const counts = new Map();
+  for (const { service } of dependencies) counts.set(service, (counts.get(service) ?? 0) + 1);
+  return [...counts].sort((a, b) => b[1] - a[1])[0][0];
+}
+
 function caption(focus, isExact, drawn, around, all) {
   if (!focus)
     return t(
-      "An arrow leads from a consumer to a service that it uses. Select a box to see only its neighbors.",
-      "箭头从消费者指向它使用的服务。点击方框可只看它的上下游。",
+      "An arrow leads from a consumer to a service, with its requests per second and errors. A dashed arrow has no reports. Select a box to see only its neighbors.",
+      "箭头从消费者指向服务，并标有每秒请求数和错误率；虚线表示没有上报。点击方框可只看它的上下游。",
     );
   return [
     !isExact && t(`${all} dependencies are too many to draw. `, `${all} 条依赖过多，无法全部绘制。`),
@@ -85,20 +100,29 @@ function drawing(dependencies, health, focus) {
   const box = (name) => {
     const own = health.get(name);
     const isService = own?.instances > 0 || called.has(name);
+    const note = () =>
+      own.pickable && errorTone(own.traffic)
+        ? `${percentText(own.traffic.error_rate)} ${t("errors", "错误")}`
+        : `${own.pickable} / ${own.instances} ${t("usable", "可用")}`;
     return {
       name,
-      note: isService ? `${own.pickable} / ${own.instances} ${t("usable", "可用")}` : t("consumer only", "仅发起调用"),
+      note: isService ? note() : t("consumer only", "仅发起调用"),
       tone: isService ? toneOf(own) : "soft",
       href: link(isService && name === focus ? "service" : "dependencies", { service: name }),
       isFocus: name === focus,
     };
   };
-  const edge = ({ consumer, service }) => ({
-    from: consumer,
-    to: service,
-    hint: `${consumer} → ${service}`,
-    tone: health.get(service).pickable ? "soft" : "bad",
-  });
+  const edge = ({ consumer, service, traffic }) => {
+    const errors = traffic?.error_rate > 0 && `${percentText(traffic.error_rate)} ${t("err", "错误")}`;
+    const rate = traffic && `${rateText(traffic.rate)}/s`;
+    return {
+      from: consumer,
+      to: service,
+      label: [rate, errors].filter(Boolean).join(", "),
+      hint: `${consumer} → ${service}${traffic?.p99_ms ? `, p99 ${latencyText(traffic.p99_ms)}` : ""}`,
+      tone: `${health.get(service).pickable ? errorTone(traffic) || "soft" : "bad"}.${traffic ? "" : "silent"}`,
+    };
+  };
   const names = new Set(dependencies.flatMap((each) => [each.consumer, each.service]));
   return drawGraph(title(), [...names].map(box), dependencies.map(edge));
 }

@@ -41,6 +41,7 @@ export function update(parent, ...children) {
 }
 
 function makeAlike(present, node) {
+  if (present.adopt) return present.adopt(node); // The element manages its own content.
   for (const name of present.getAttributeNames()) {
     if (!node.hasAttribute(name)) present.removeAttribute(name);
   }

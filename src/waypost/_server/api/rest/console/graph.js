@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { picture } from "./parts.js";
 
 const [BOX_HEIGHT, CHAR_WIDTH, NAME_CHARS_MAX] = [44, 7.6, 26];
-const LABEL = { width: 96, height: 16, layoutOptions: { "elk.edgeLabels.inline": true } };
+const LABEL = { width: 104, height: 16, layoutOptions: { "elk.edgeLabels.inline": true } };
 const SCALE_MIN = 0.8; // A smaller graph would be hard to read, so it scrolls instead.
 const OPTIONS = {
   "elk.algorithm": "layered",
@@ -35,18 +35,18 @@ async function layOut(boxes, edges) {
       width: Math.max(112, 24 + CHAR_WIDTH * shortened(name).length),
       height: Math.max(BOX_HEIGHT, 9 * Math.max(outgoing(name), incoming(name))),
     })),
-    edges: edges.map(({ from, to, label }, at) => ({
+    edges: edges.map(({ from, to }, at) => ({
       id: `edge-${at}`,
       sources: [`box-${index.get(from)}`],
       targets: [`box-${index.get(to)}`],
-      labels: label ? [{ text: "-", ...LABEL }] : [],
+      labels: [{ text: "-", ...LABEL }], // Every edge has room for a label, which may appear later.
     })),
   });
 }
 
 /** Draws boxes ({ name, note, tone, href, isFocus }) and edges ({ from, to, label, hint, tone }). */
 export async function drawGraph(title, boxes, edges) {
-  const key = JSON.stringify(edges.map(({ from, to, label }) => [from, to, Boolean(label)]));
+  const key = JSON.stringify(edges.map(({ from, to }) => [from, to]));
   if (latest.key !== key) latest = { key, layout: await layOut(boxes, edges) };
   const { width, height, children, edges: routes } = latest.layout;
   const box = ({ name, note, tone, href, isFocus }, at) => {
@@ -63,13 +63,13 @@ export async function drawGraph(title, boxes, edges) {
   };
   const edge = ({ label, hint, tone }, at) => {
     const [{ startPoint, bendPoints = [], endPoint }] = routes[at].sections;
-    const [place] = routes[at].labels ?? [];
+    const [place] = routes[at].labels;
     const points = [startPoint, ...bendPoints, endPoint].map(({ x, y }) => `${x} ${y}`);
     return h(
       `g.route.${tone}`,
       h("title", hint),
       h("path.edge", { d: `M${points.join("L")}` }),
-      place && h("text.note.over", { x: place.x + place.width / 2, y: place.y + 12 }, label),
+      h("text.note.over", { x: place.x + place.width / 2, y: place.y + 12 }, label),
     );
   };
   const drawing = picture(width, height, title, edges.map(edge), boxes.map(box));

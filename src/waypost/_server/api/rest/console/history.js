@@ -3,6 +3,7 @@
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateOf, table, time } from "./parts.js";
+import { splitText } from "./split.js";
 import { t } from "./words.js";
 
 const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
@@ -23,7 +24,7 @@ export async function show({ service, id, before }) {
 export async function pageOfChanges(conditions) {
   const past = await get("history", conditions);
   // The node never splits a write, which can change thousands of instances.
-  const [changes, withinPage] = paged(past.changes, "part", 100);
+  const [changes, withinPage] = paged(eventsOf(past), "part", 100);
   return [
     changeTable(changes, !conditions.service),
     withinPage,
@@ -31,6 +32,9 @@ export async function pageOfChanges(conditions) {
     !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
   ];
 }
+
+/** Returns the changes to instances and splits on a page of the history, newest first. */
+export const eventsOf = ({ changes, splits = [] }) => [...changes, ...splits].sort((a, b) => b.revision - a.revision);
 
 /** Returns the state after a change. An instance that the registry had to remove counts as lost. */
 export function stateAfter({ kind, instance, protocol }) {
@@ -40,11 +44,22 @@ export function stateAfter({ kind, instance, protocol }) {
 
 export function changeTable(changes, showsService = true) {
   const row = (change, at) => {
-    const { instance, by, address, protocol } = change;
+    const { instance, split, by, address, protocol } = change;
+    const who = protocol
+      ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ")
+      : t("the registry", "注册中心");
+    if (split) {
+      const state = split.rollout?.state;
+      return [
+        time(change.time_ms),
+        showsService ? serviceLink(split.service) : h("span.soft", t("all", "全部")),
+        [badge(!state || state === "running" ? "split" : state), [splitText(split), change.why].filter(Boolean).join("; ")],
+        h("span.soft", who),
+      ];
+    }
     const older = changes
       .slice(at + 1)
       .find((each) => each.instance?.id === instance.id && each.instance.service === instance.service);
-    const who = protocol ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ") : t("the registry", "注册中心");
     return [
       time(change.time_ms),
       [showsService && [serviceLink(instance.service), " / "], instanceLink(instance)],
@@ -55,9 +70,9 @@ export function changeTable(changes, showsService = true) {
   return table(
     [
       { text: t("Time", "时间"), kind: "narrow" },
-      t("Instance", "实例"),
+      { text: t("Instance", "实例"), kind: "subject" },
       t("Event", "变更与原因"),
-      { text: t("Actor", "来源"), kind: "optional" },
+      { text: t("Actor", "来源"), kind: "optional.actor" },
     ],
     changes.map(row),
     t("No changes.", "没有变更。"),

@@ -1,6 +1,6 @@
 // The instance page, which shows details, health checks, history and operator actions.
 
-import { get, inPath, place, send } from "./api.js";
+import { get, inPath, may, place, send } from "./api.js";
 import { h } from "./dom.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, serviceLink, stateOf, table } from "./parts.js";
@@ -34,7 +34,7 @@ export async function show({ service, id, before }) {
   return [
     heading,
     h("p", badge(stateOf(instance)), instance.why),
-    h("div.row", actions(instance, `api/v1/${path}`)),
+    may.change(service) && h("div.row", actions(instance, `api/v1/${path}`)),
     h(
       "div.columns",
       h(

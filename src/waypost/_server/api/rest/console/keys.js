@@ -1,6 +1,6 @@
 // The key-value page, which lists and edits keys and shows their lock holders.
 
-import { get, send } from "./api.js";
+import { get, may, send } from "./api.js";
 import { h } from "./dom.js";
 import { button, confirm, cursorPager, field, PAGE_SIZE, table } from "./parts.js";
 import { t } from "./words.js";
@@ -16,7 +16,7 @@ export async function show({ prefix, after }) {
       ? h("small", `${each.bytes} ${t("bytes", "字节")}`)
       : h("pre", each.value.length > 200 ? `${each.value.slice(0, 200)}…` : each.value),
     each.locked_by,
-    h(
+    may.writeKeys(each.key) && h(
       "div.row",
       each.value !== null && button(t("Edit", "编辑"), () => edit(each)),
       button(t("Delete", "删除"), () => remove(each)),
@@ -29,10 +29,10 @@ export async function show({ prefix, after }) {
       h(
         "div.row.filters",
         field("prefix", t("Prefix", "前缀")),
-        button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
+        may.writeKeys() && button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
       ),
       table(
-        [t("Key", "键"), t("Value", "值"), t("Locked by session", "持锁会话"), t("Actions", "操作")],
+        [t("Key", "键"), t("Value", "值"), t("Locked by session", "持锁会话"), { text: t("Actions", "操作"), kind: "narrow" }],
         keys.map(row),
         t("No keys found that you have permission to read.", "没有你有权读取的键。"),
       ),

@@ -3,8 +3,10 @@
 import { get, link, session } from "./api.js";
 import { writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
-import { changeTable } from "./history.js";
+import { figureCells, figureHeadings, sparkline } from "./figures.js";
+import { changeTable, eventsOf } from "./history.js";
 import {
+  badge,
   card,
   conditions,
   field,
@@ -13,34 +15,36 @@ import {
   PAGE_SIZE,
   pager,
   problemList,
-  serviceLink,
   table,
   tile,
   toneOf,
 } from "./parts.js";
 import { sitesCard } from "./site.js";
-import { stateWord, t } from "./words.js";
+import { isActive, splitText } from "./split.js";
+import { t } from "./words.js";
 
 export const title = () => t("Overview", "概览");
 
 export async function show(place) {
   const [now, past] = await Promise.all([
-    get("overview", { name: place.name, limit: PAGE_SIZE, offset: place.offset, ...conditions(place) }),
+    get("overview", { name: place.name, order: place.order, limit: PAGE_SIZE, offset: place.offset, ...conditions(place) }),
     get("history", { since: "15m", limit: 8 }).catch(() => ({ changes: [] })),
   ]);
   const none = now.status.services
     ? t("No matching services.", "没有符合条件的服务。")
     : t("No services are registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
   const headings = [
-    { text: t("Service", "服务"), kind: "name" },
-    { text: t("Usable", "可用实例"), kind: "narrow" },
+    { text: t("Service", "服务"), kind: "name", order: "name" },
+    { text: t("Health", "健康状态"), kind: "number", order: "" },
+    ...figureHeadings(true),
+    { text: t("Req/s, last 5 min", "最近 5 分钟请求量"), kind: "optional.narrow.trend" },
     { text: t("Notes", "备注"), kind: "optional.notes" },
   ];
   return [
     h("h1.unseen", title()),
     session.isDemo && welcome(),
     problemList(now.status.problems),
-    h("div.tiles", tiles(now), writeTiles(now)),
+    h("div.tiles.brief", tiles(now), writeTiles(now)),
     h(
       "section.services",
       h("div.row.filters", h("h2", t("Services", "服务")), field("name", t("Name", "名称")), filters()),
@@ -52,7 +56,7 @@ export async function show(place) {
       pager("offset", now.matching),
     ),
     Boolean(now.status.sites) && sitesCard(now.status.sites),
-    card(t("Recent changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
+    card(t("Recent changes", "最近的变更"), changeTable(eventsOf(past).slice(0, 8))),
   ];
 }
 
@@ -78,7 +82,7 @@ function welcome() {
   );
 }
 
-const tiles = ({ down, degraded, matching }) => [
+const tiles = ({ down, degraded, with_errors, matching }) => [
   tile(
     t("Services down", "不可用的服务"),
     down,
@@ -91,25 +95,49 @@ const tiles = ({ down, degraded, matching }) => [
     t("with some unusable instances", "有实例不可用"),
     degraded ? "warn" : "good",
   ),
+  with_errors !== null &&
+    tile(
+      t("Services with errors", "有错误的服务"),
+      with_errors,
+      t("fail at least 1% of their calls", "至少 1% 的调用失败"),
+      with_errors ? "warn" : "good",
+    ),
 ];
 
-function serviceRow(health, { failures }) {
-  const { service, pickable, instances } = health;
+function serviceRow(health, { failures, splits }) {
+  const { service, pickable, instances, traffic } = health;
+  const own = (byService) => Object.hasOwn(byService, service) && byService[service];
+  const countTone = toneOf({ ...health, traffic: null });
   return [
-    [h(`span.dot.${toneOf(health)}`), serviceLink(service)],
-    h(`span.${toneOf(health) === "good" ? "" : toneOf(health)}`, `${pickable} / ${instances}`),
-    notes(health, Object.hasOwn(failures, service) && failures[service]),
+    [h(`span.dot.${toneOf(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
+    h(
+      `span.${countTone === "good" ? "" : countTone}`,
+      { title: t("usable instances / all instances", "可用实例 / 全部实例") },
+      `${pickable} / ${instances}`,
+    ),
+    ...figureCells(traffic),
+    traffic ? sparkline(traffic.sparkline) : h("span.soft", t("no reports", "没有上报")),
+    [own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
 }
 
-function notes({ service, instances, by_health }, failure) {
+function splitNote(split) {
+  const { state, version } = split.rollout ?? {};
+  if (state === "completed" && Object.keys(split.shares).length === 1) return null;
+  if (!state) return [badge("split"), h("span.soft", `${splitText(split)} `)];
+  const share = isActive(split.rollout) ? t(` at ${split.shares[version]}%`, `，${split.shares[version]}%`) : "";
+  return [badge(state), h("span.soft", `${t("rollout of", "发布")} ${version}${share} `)];
+}
+
+function instanceNote({ service, instances, by_health, traffic }, failure) {
   if (!instances) return t("no instances left", "已没有任何实例");
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
   const reason = failure && (failure.output || failure.why);
   return h(
     "span",
     { title: reason },
-    counts.sort().map(([state, count]) => h(`span.${state}`, `${count} ${stateWord(state)} `)),
+    traffic?.is_disputed && h("span.warn", t("consumers disagree ", "上报相互矛盾 ")),
+    counts.sort().map(([state, count]) => badge(state, count)),
     failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
   );
 }

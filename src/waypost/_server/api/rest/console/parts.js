@@ -2,6 +2,7 @@
 
 import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
+import { errorTone } from "./figures.js";
 import { stateWord, t, timeText } from "./words.js";
 
 export const PAGE_SIZE = 50;
@@ -10,8 +11,10 @@ export const card = (title, ...children) => h("section", h("h2", title), childre
 export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} ${stateWord(state)}`.trim());
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
-export const toneOf = ({ pickable, by_health: counts }) =>
-  !pickable ? "bad" : counts.critical || counts.suspect || counts.warning ? "warn" : "good";
+export function toneOf({ pickable, by_health: counts, traffic }) {
+  const hasFault = counts.critical || counts.suspect || counts.warning || traffic?.is_disputed;
+  return !pickable ? "bad" : errorTone(traffic) || (hasFault ? "warn" : "good");
+}
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
 export const serviceLink = (service) => h("a", { href: link("service", { service }) }, service);
 export const instanceLink = ({ service, id }) => h("a", { href: link("instance", { service, id }) }, id);
@@ -37,8 +40,8 @@ export function picture(width, height, label, ...children) {
 
 /**
  * Creates a table. A heading is a text, or { text, kind, order }. The kinds are "number", "narrow" and
- * "optional", and may be joined by dots. A phone omits the optional columns of a table that has any,
- * and otherwise stacks the cells of a wide table. A heading with an `order` sorts the table.
+ * "optional", and may be joined by dots. A phone omits the optional columns, and stacks the cells of a
+ * wide table that has no kinds. A heading with an `order` sorts the table.
  */
 export function table(headings, rows, ifEmpty) {
   if (!rows.length) return h("p.soft", ifEmpty);
@@ -50,7 +53,7 @@ export function table(headings, rows, ifEmpty) {
     return h(`th.${kind}`, { "aria-sort": isChosen && (order === "name" ? "ascending" : "descending") }, sort);
   };
   const cell = (content, at) => h(`td.${columns[at].kind}`, { "data-label": columns[at].text }, content);
-  const isStacked = columns.length > 3 && !columns.some((each) => each.kind.includes("optional"));
+  const isStacked = columns.length > 3 && !columns.some((each) => each.kind);
   return h(
     isStacked ? "table.wide" : "table",
     h("thead", h("tr", columns.map(heading))),

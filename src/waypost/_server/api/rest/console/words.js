@@ -11,6 +11,12 @@ const STATES = {
   draining: "摘流中",
   suspect: "疑似失联",
   removed: "已移除",
+  running: "进行中",
+  paused: "已暂停",
+  completed: "已完成",
+  rolled_back: "已回滚",
+  aborted: "已中止",
+  split: "分流",
   lost: "已丢失",
   alive: "在线",
   leader: "领导者",
@@ -21,7 +27,7 @@ const STATES = {
   recovering: "恢复中",
   away: "失联",
 };
-export const stateWord = (state) => t(state, STATES[state] ?? state);
+export const stateWord = (state) => t(state.replace("_", " "), STATES[state] ?? state);
 
 const OF_DAY = new Intl.DateTimeFormat("sv", { timeStyle: "medium" });
 const DAY = new Intl.DateTimeFormat("sv");

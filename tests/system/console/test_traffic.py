@@ -1,0 +1,108 @@
+"""Tests for the console's traffic figures, charts, splits and rollouts, with real calls."""
+
+import asyncio
+import re
+from contextlib import AsyncExitStack
+
+from playwright.sync_api import Page, expect
+
+from tests.system.console.browser import chromium, faults_of
+from tests.system.console.shop import Service, Shop
+from waypost._server.app import ServerThread
+from waypost._server.config import ServerConfig
+
+SERVICES = {
+    "web": Service(1, 1, {"orders": 40, "broken": 5}),
+    "orders": Service(1, 1),
+    "broken": Service(1, 1, error_rate=0.5),
+}
+
+
+def act(page: Page, name: str, fields: dict[str, str] | None = None) -> None:
+    """Press a button, fill in its dialog, and confirm it."""
+    page.locator("main").get_by_role("button", name=name).click()
+    for label, text in (fields or {}).items():
+        page.get_by_label(label).fill(text)
+    page.locator("dialog").get_by_role("button", name=name).click()
+
+
+def wait_for_refresh(page: Page) -> None:
+    for _ in range(2):  # The second request shows that the first response has been rendered.
+        page.wait_for_event("request", lambda request: request.url.endswith("/traffic"))
+
+
+def operate_split_and_rollout(page: Page) -> None:
+    split, rollout = page.locator("section.split"), page.locator(".rollout")
+    act(page, "Set split", {"Share of 2.14": "100"})
+    expect(split.locator("tr", has_text="2.14")).to_contain_text("100%")
+    expect(page.locator("tr", has_text="2.14 = 100%")).to_be_visible()
+
+    act(page, "Start rollout", {"New version": "2.16", "Steps": "10, 100"})
+    expect(rollout).to_contain_text(re.compile(r"2\.16 running.*2\.14 \(old\).*2\.16 \(new\)"))
+    expect(split.get_by_role("button")).to_have_count(0)
+    assert faults_of(page) == []
+    for action, state in (("Pause", "paused"), ("Resume", "running"), ("Abort", "aborted")):
+        act(page, action)
+        expect(rollout.locator(".badge")).to_have_text(state)
+
+    act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 100"})
+    expect(rollout.locator(".badge")).to_have_text("rolled back", timeout=90_000)
+    expect(rollout.locator(".verdict")).to_contain_text("fails more often")
+
+
+def read_charts(page: Page) -> None:
+    expect(page.locator("time-chart")).to_have_count(3, timeout=60_000)
+    chart = page.locator("time-chart").first
+    expect(chart).to_contain_text("2.15")
+    width = chart.locator(".u-over").bounding_box()["width"]
+    for x in range(round(width) - 1, 0, -12):
+        chart.locator(".u-over").hover(position={"x": x, "y": 20})
+        if chart.locator(".hint").inner_text():
+            break
+    else:
+        raise AssertionError("The chart has no mark.")
+    wait_for_refresh(page)
+    expect(chart.locator(".u-value").first).to_have_text(re.compile(r"\d\d:\d\d:\d\d"))
+    chart.get_by_text("2.14", exact=True).click()
+    wait_for_refresh(page)
+    expect(chart.locator(".u-series.u-off")).to_have_text(re.compile(r"2\.14"))
+    expect(page.locator("tr", has_text="web")).to_contain_text(" ms")
+    expect(page.locator(".instances tr", has_text="orders-1")).to_contain_text(" ms")
+    page.set_viewport_size({"width": 400, "height": 800})
+    wait_for_refresh(page)
+    assert faults_of(page) == []
+
+
+def browse(url: str) -> None:
+    with chromium() as page:
+        page.goto(f"{url}#/service?service=orders")
+        operate_split_and_rollout(page)
+        read_charts(page)
+
+        page.set_viewport_size({"width": 1400, "height": 900})
+        page.goto(url)
+        rows = page.locator(".services tbody tr")
+        expect(rows.first).to_contain_text("broken")
+        expect(rows.first.locator(".dot")).to_have_class("dot bad")
+        expect(rows.last).to_contain_text(re.compile("web.*no reports"))
+        page.get_by_role("button", name="Req/s").click()
+        expect(rows.first).to_contain_text(re.compile("orders.*rolled back"))
+        rows.first.get_by_role("link").click()
+        act(page, "Remove split")
+        expect(page.locator("section.split")).to_contain_text("There is no split")
+        page.goto(f"{url}#/dependencies")
+        expect(page.locator(".graph .route.bad", has_text="broken")).to_contain_text("% err")
+
+
+def test_a_rollout_is_operated_and_its_traffic_is_shown() -> None:
+    async def run() -> None:
+        async with AsyncExitStack() as stack:
+            node = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
+            stack.callback(node.stop)
+            shop = Shop([node.server.native_address], stack)
+            await shop.open(SERVICES)
+            await shop.add("orders", 2, Service(1, 1, error_rate=0.5), "2.15")
+            await shop.add("orders", 3, SERVICES["orders"], "2.16")
+            await asyncio.to_thread(browse, f"http://{node.server.http_address}/")
+
+    asyncio.run(run())
