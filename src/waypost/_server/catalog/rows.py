@@ -8,7 +8,8 @@ Invariant: a row is exactly the output of ``pack`` for its record, so rows are i
 node.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import accumulate
 from typing import Final
@@ -20,6 +21,33 @@ from waypost.model import Instance, InstanceId, Record, ServiceName
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
+
+
+class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
+    """The fields of an ``Instance`` up to its version."""
+
+    service: msgspec.Raw
+    id: msgspec.Raw
+    host: msgspec.Raw
+    port: msgspec.Raw
+    weight: msgspec.Raw
+    zone: msgspec.Raw
+    version: str
+
+
+class _RecordHead(msgspec.Struct, array_like=True, gc=False):
+    instance: _InstanceHead
+
+
+_unpack_head: Final = msgspec.msgpack.Decoder(_RecordHead).decode
+
+
+def by_version(rows: Iterable[Row]) -> dict[str, list[Row]]:
+    """Group rows by the version of their instance, without decoding tags and metadata."""
+    groups = defaultdict[str, list[Row]](list)
+    for row in rows:
+        groups[_unpack_head(row).instance.version].append(row)
+    return groups
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:

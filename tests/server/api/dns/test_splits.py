@@ -1,11 +1,14 @@
 """Tests for the DNS answers of a service with a split."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from tests.server.api.dns.world import DnsApi, instance
 
 from waypost._protocol.routing import RoutingRule
+from waypost._server.api.dns import zone
+from waypost._server.catalog.rows import unpack
 
 NAME = "web.service.waypost"
 
@@ -58,3 +61,23 @@ def test_split_is_ignored_if_no_matching_instance_has_a_share(kind: str) -> None
     api.known.put(instance("web", "10.1.0.0", version="1"), "critical")
 
     assert len(api.query(NAME, kind).rr) == 2
+
+
+def test_large_service_decodes_only_the_records_of_its_answer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(zone, "SPLIT_RECORDS_MAX", 10)
+    monkeypatch.setattr(zone, "unpack", decode := Mock(wraps=unpack))
+
+    reply = serving({"1": 80, "2": 20}, 100, 1, 100).query(NAME, "SRV", over_tcp=True)
+
+    assert Counter(record.rdata.port for record in reply.rr) == {1: 8, 2: 1}
+    assert decode.call_count <= 20
+
+
+def test_small_share_fills_the_answer_if_the_large_one_is_unusable() -> None:
+    api = serving({"1": 99, "2": 1}, 1, 30)
+
+    api.known.put(instance("web", "10.1.0.0", version="1"), suspect=True)
+
+    assert [record.rdata.port for record in api.query(NAME, "SRV", over_tcp=True).rr] == [2] * 30

@@ -11,6 +11,7 @@ from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.replies import Replies
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
+from waypost._server.catalog.rows import Row, pack
 from waypost.model import Health, Instance, Record
 
 
@@ -48,6 +49,9 @@ class Written:
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         return self.services.get(name)
+
+    def rows(self, name: str) -> list[Row]:
+        return list(map(pack, self.services[name].values()))
 
     def routing(self, name: str) -> RoutingRule | None:
         return self.rules.get(name)

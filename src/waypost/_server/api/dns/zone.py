@@ -12,7 +12,7 @@ regardless of their age, because stale instances are more useful than no answer.
 This module does no I/O. Size limits, ordering and caching are handled in ``replies``.
 """
 
-from collections import Counter
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
@@ -59,6 +59,7 @@ from waypost._server.api.dns.names import (
     read_host,
 )
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.catalog.rows import Row, by_version, unpack
 from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.split_weights import fractions_of, weights_of
 from waypost.model import Record, dotted_name, is_pickable, resolvable
@@ -122,6 +123,10 @@ class ZoneData(Protocol):
 
         Return None if the service has no instances or is hidden from DNS clients.
         """
+        ...
+
+    def rows(self, name: str) -> list[Row]:
+        """Return the encoded instances of a service that has a routing rule."""
         ...
 
     def routing(self, name: str) -> RoutingRule | None:
@@ -279,17 +284,37 @@ class Zone:
             return self._negative(question, NXDOMAIN, services=names)
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
         rule = self._known.routing(candidate.service)
-        if rule is None:
-            records = _usable(self._rotated(registered, limit), candidate.tag, limit)
-        else:  # A sample of the instances could miss a version.
-            every = self._rotated(registered, SPLIT_RECORDS_MAX)
-            records = _sampled(rule, _usable(every, candidate.tag, len(registered)))
+        records = (rule and self._split_records(rule, candidate)) or _usable(
+            self._rotated(registered, limit), candidate.tag, limit
+        )
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = self._service_answer(question, records, rule, ttl_s)
         else:
             answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
+
+    def _split_records(self, rule: RoutingRule, candidate: Candidate) -> list[Record]:
+        """Return pickable records that fit in an answer, dividing the room by the versions' shares.
+
+        Each version is sampled separately, because a sample of all instances could miss one.
+        """
+        groups = by_version(self._known.rows(candidate.service))
+        shares = rule.shares_among(groups)
+        usable: dict[str, list[Record]] = {}
+        # A version's room depends on the larger versions that are usable, so those come first.
+        for version in sorted(shares, key=shares.__getitem__, reverse=True):
+            room = _room(rule.shares_among([*usable, version])[version])
+            rows = groups[version]
+            start = int(self._random() * len(rows)) if len(rows) > room else 0
+            records = _usable(map(unpack, rows[start:] + rows[:start]), candidate.tag, room)
+            if records and is_pickable(records[0]):
+                usable[version] = records
+        return [
+            record
+            for version, share in rule.shares_among(usable).items()
+            for record in usable[version][: _room(share)]
+        ]
 
     def _rotated(self, registered: Mapping[str, Record], limit: int) -> Iterable[Record]:
         """Return the records, decoded lazily from a random position if an answer cannot use all."""
@@ -487,20 +512,9 @@ def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:
     return pickable or resolvable(suspect)[:limit]
 
 
-def _sampled(rule: RoutingRule, records: list[Record]) -> list[Record]:
-    """Return the records that fit in an answer, dividing the room among versions by their share."""
-    if len(records) <= SPLIT_RECORDS_MAX:
-        return records
-    shares = rule.shares_among({record.instance.version for record in records})
-    if not shares:
-        return records[:SPLIT_RECORDS_MAX]
-    counts, sampled = Counter[str](), list[Record]()
-    for record in records:
-        version = record.instance.version
-        if counts[version] < shares.get(version, 0) * SPLIT_RECORDS_MAX:
-            counts[version] += 1
-            sampled.append(record)
-    return sampled
+def _room(share: float) -> int:
+    """Return the number of records for a version with this fraction of the calls."""
+    return math.ceil(share * SPLIT_RECORDS_MAX)
 
 
 def _candidates(records: list[Record]) -> list[tuple[str, float]]:
