@@ -78,6 +78,18 @@ async def test_cookie_counts_only_for_the_requests_of_the_console(server: Mounte
     assert not await attempt(server, token, 401, {})
 
 
+@pytest.mark.parametrize("disguise", [b"a=1,", b"a=1, ", b"\xa0", b"\x85"])
+async def test_cookie_of_another_subdomain_cannot_pose_as_the_session(
+    server: Mounted, disguise: bytes
+) -> None:
+    cookie = await attempt(server, await allow(server.server, "eve", viewer=True), 200, CONSOLE)
+
+    headers = {b"X-Waypost-Console": b"1", b"Cookie": b"b=2; " + disguise + cookie.encode()}
+
+    await server.request("/api/v1/audit", 401, headers=headers)
+    await server.request("/api/v1/audit", headers=[*headers.items(), (b"Cookie", cookie.encode())])
+
+
 async def test_session_ends_by_time_logout_or_rotation_and_cannot_be_forged(
     server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -370,7 +370,7 @@ class HttpConnection(asyncio.Protocol):
             self._header_bytes += len(name) + len(value)
             key, text = name.decode().lower(), value.rstrip(b" \t").decode("latin-1")
             if self._headers.setdefault(key, text) != text:  # RFC 9110, section 5.3
-                self._headers[key] += f", {text}"
+                self._headers[key] += f"; {text}" if key == "cookie" else f", {text}"
 
     def on_headers_complete(self) -> None:
         self._head_bytes = 0

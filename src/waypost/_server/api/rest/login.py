@@ -176,9 +176,10 @@ def _cookie_of(logins: Logins, request: Request) -> str:
     if CONSOLE_HEADER not in request.headers or request.client.is_exposed:
         return ""
     # ``http.cookies`` drops every cookie if another application on the host has set an unusual one.
-    pairs = request.headers.get("cookie", "").replace(",", ";").split(";")
+    # Any other separator or white space would let a subdomain imitate a ``__Host-`` cookie.
+    pairs = (pair.strip(" ") for pair in request.headers.get("cookie", "").split(";"))
     prefix = _cookie_name(logins) + "="
-    return next((p.removeprefix(prefix) for p in map(str.strip, pairs) if p.startswith(prefix)), "")
+    return next((pair.removeprefix(prefix) for pair in pairs if pair.startswith(prefix)), "")
 
 
 def _set_cookie(logins: Logins, text: str) -> Header:
