@@ -39,6 +39,10 @@ async def test_unreachable_node_is_a_problem_until_it_has_left(
     assert node.traffic.relay is not None
     node.traffic.relay(b"")
     await until(is_reported)
+    with monkeypatch.context() as patch:  # Without further reports, the failure proves nothing.
+        patch.setattr(traffic_relay, "FORGOTTEN_NS", 0)
+        await until(lambda: not is_reported())
+    await until(is_reported)
     node.native_addresses = ()
     await until(lambda: not is_reported())
     await relay.close()

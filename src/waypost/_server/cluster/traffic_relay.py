@@ -7,6 +7,7 @@ compaction. A node that makes no reports opens no connections.
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
@@ -25,6 +26,8 @@ QUEUED_MAX: Final = 16
 """The number of messages that wait for one node. They cover several seconds."""
 FAILING_NS: Final = 15_000_000_000
 """How long relaying may fail before it is a problem. A dead node leaves etcd's list sooner."""
+FORGOTTEN_NS: Final = 60_000_000_000
+"""How long a failure counts. A node whose clients have stopped reporting makes no new attempt."""
 
 
 class _Link:
@@ -33,8 +36,8 @@ class _Link:
     def __init__(self, node: Node, address: str) -> None:
         self._node, self._address = node, address
         self.queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUED_MAX)
-        self.failure: tuple[int, str] | None = None
-        """The time since which sending has failed, and the latest error."""
+        self.failure: tuple[int, int, str] | None = None
+        """The times of the first and the latest failure since a success, and the latest error."""
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -48,8 +51,9 @@ class _Link:
                     await connection.request(peer_frames.TRAFFIC, body)
                     self.failure = None
                 except WaypostError as error:
-                    since_ns = self._node.clock() if self.failure is None else self.failure[0]
-                    self.failure = since_ns, error.message
+                    now_ns = self._node.clock()
+                    first_ns = now_ns if self.failure is None else self.failure[0]
+                    self.failure = first_ns, now_ns, error.message
                     await asyncio.sleep(CONNECT_S)
                     while not self.queue.empty():  # Old reports would count as recent ones.
                         self.queue.get_nowait()
@@ -84,10 +88,13 @@ class TrafficRelay:
         others = {*node.native_addresses} - {self._own_address}
         self._keep_only(others)
         # An older node may be running until the cluster version has been raised.
-        for address in others if node.catalog.version >= V3 else ():
-            link = self._links.get(address) or self._links.setdefault(address, _Link(node, address))
-            if not link.queue.full():
-                link.queue.put_nowait(body)
+        if node.catalog.version < V3:
+            return
+        for address in others:
+            if address not in self._links:
+                self._links[address] = _Link(node, address)
+            with suppress(asyncio.QueueFull):
+                self._links[address].queue.put_nowait(body)
 
     def _keep_only(self, addresses: set[str]) -> None:
         for address in self._links.keys() - addresses:
@@ -97,8 +104,8 @@ class TrafficRelay:
         for address, link in self._links.items():
             if link.failure is None or address not in self._node.native_addresses:
                 continue
-            since_ns, why = link.failure
-            if self._node.clock() - since_ns > FAILING_NS:
+            first_ns, latest_ns, why = link.failure
+            if latest_ns - first_ns >= FAILING_NS and self._node.clock() - latest_ns < FORGOTTEN_NS:
                 message = with_cause(f"Cannot send traffic reports to the node at {address}", why)
                 fix = (
                     "Its traffic figures and rollouts miss this node's clients. Let the nodes "
