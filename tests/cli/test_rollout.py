@@ -76,6 +76,18 @@ def test_rollout_needs_an_old_version(world: World, server: str) -> None:
     assert world.run("rollout", "status", "absent", server=server).code == 1
 
 
+def test_current_version_does_not_report_the_rollout_of_another(
+    world: World, server: str, name: str
+) -> None:
+    world.run("split", name, "1=100", server=server)
+    start(world, server, name)
+    world.run("rollout", "abort", name, server=server)
+
+    result = start(world, server, name, "--to", "1")
+
+    assert (result.code, "nothing to compare" in result.err) == (4, True)
+
+
 def test_follower_reports_an_abort_with_its_exit_code(world: World, server: str, name: str) -> None:
     with world.running("rollout", name, "--to", "4", server=server) as follower:
         while "4 has no healthy instance" not in follower.line()["waiting"]:

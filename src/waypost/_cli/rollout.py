@@ -155,7 +155,7 @@ async def follow(
     registry: "waypost.Registry", first: RolloutStatus
 ) -> AsyncGenerator[RolloutStatus, None]:
     """Yield a rollout's status every second. The last status is that of its end."""
-    current, heard_s = first, time.monotonic()
+    current, heard_s, has_warned = first, time.monotonic(), False
     while current.is_active:
         yield current
         await asyncio.sleep(POLL_S)
@@ -164,9 +164,11 @@ async def follow(
         except WaypostError as error:
             if not error.retryable or time.monotonic() - heard_s > OUTAGE_S_MAX:
                 raise
-            warn(f"Cannot get the rollout's status, and will try again. {error}")
+            if not has_warned:
+                warn(f"Cannot get the rollout's status, and will keep trying. {error}")
+            has_warned = True
             continue
-        heard_s = time.monotonic()
+        heard_s, has_warned = time.monotonic(), False
         if current.started_ms != first.started_ms:
             raise UnknownRollout(
                 f"Another rollout has replaced that of version {first.version}. Run 'waypost "

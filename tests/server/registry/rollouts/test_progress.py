@@ -70,6 +70,12 @@ def test_steps_follow_the_hold_time() -> None:
     assert run.rollout.state == "completed"
 
 
+def test_late_clock_does_not_lengthen_the_hold_time() -> None:
+    run = Run(random.Random(0), [], hold_s=0)
+
+    assert run.progress.status("orders", -5).hold_left_ms == 0
+
+
 def test_last_step_below_100_is_held_and_stays() -> None:
     run = run_of(GOOD, 200)
     run = Run(run.rng, run.consumers, steps=(10, 30))

@@ -6,8 +6,7 @@ snapshot skipped.
 
 A write is recorded if its log entry names a principal. This is the case for every client that sends
 a token, and for all clients while authentication is enforced. The steps that a node takes in a
-rollout are recorded with an empty identity. Key values and token hashes are never
-recorded.
+rollout are recorded with an empty identity. Key values and token hashes are never recorded.
 
 Logins, rejected requests and key reads do not pass through the replicated log. Each node records
 them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.

@@ -43,7 +43,7 @@ class RolloutOperations:
             Invalid: The service name, the version, the steps or the hold time is invalid.
             Denied: The principal may not resolve the service, or may not operate it.
             UnknownRollout: The service has no rollout.
-            Rejected: The action does not fit the rollout's state.
+            Rejected: The action does not fit the rollout's state, or reports are switched off.
         """
         service = validate_service(request.service)
         if request.action == "status":
@@ -51,6 +51,11 @@ class RolloutOperations:
         elif request.action == "start":
             _validate(request)
             require(SetRouting(service, None))
+            if not self._node.settings.collects_traffic:
+                raise Rejected(
+                    "A rollout needs traffic reports, which this node does not collect. Start "
+                    "the nodes without --no-traffic, or set a split."
+                )
             versions = await self._count_versions(service)
             await self._update(service, lambda rule: self._start(request, rule, versions))
         else:
@@ -95,7 +100,7 @@ class RolloutOperations:
                     f"A rollout of version {before.version} is already in progress, with another "
                     "plan. Wait for it to end, or abort it."
                 )
-            if before.is_active or rule.shares.get(version) == 100:
+            if before.is_active or (before.version == version and rule.shares.get(version) == 100):
                 return rule
         others = versions.keys() - {version}
         if rule.shares_among(others):

@@ -1,15 +1,15 @@
 """Read, set and remove the routing rules of services."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
 
-from waypost._protocol import wire
-from waypost._protocol.commands import Command, SetRouting
+from waypost._protocol.commands import SetRouting
 from waypost._protocol.routing import RoutingRule, Split, SplitList, split_of, validate_rule
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid
@@ -22,12 +22,7 @@ LISTED_BYTES_MAX: Final = 1 << 20
 class RoutingOperations:
     """The operations on routing rules that all APIs share."""
 
-    def __init__(
-        self,
-        node: Node,
-        write: Callable[[list[Command]], Awaitable[wire.Outcomes]],
-        visible: Callable[[], ReadView],
-    ) -> None:
+    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
         self._node, self._write, self._visible = node, write, visible
 
     def get(self, service: str) -> RoutingRule | None:

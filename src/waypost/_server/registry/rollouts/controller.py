@@ -15,7 +15,8 @@ from waypost._protocol.identities import ANYONE
 from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import Counts
-from waypost._server.registry.chunking import Steps
+from waypost._server.catalog.rows import by_version, unpack
+from waypost._server.registry.chunking import Steps, batches
 from waypost._server.registry.node import Node
 from waypost._server.registry.rollouts.progress import Progress, status_of
 from waypost._server.registry.scheduler import scheduler
@@ -66,9 +67,9 @@ class RolloutController:
             progress.follow(rule)
         return progress
 
-    def _add(self, identity: str, service: ServiceName, by_version: Mapping[str, Counts]) -> None:
+    def _add(self, identity: str, service: ServiceName, counts: Mapping[str, Counts]) -> None:
         if (progress := self._progress_of(service)) is not None:
-            progress.add(identity or ANYONE, by_version)
+            progress.add(identity or ANYONE, counts)
 
     def _tick(self) -> None:
         node = self._node
@@ -89,8 +90,8 @@ class RolloutController:
             self._due_ns = self._node.clock() + DECIDE_NS
 
     def _has_instance(self, service: ServiceName, version: str) -> Steps[bool]:
-        for record in self._node.catalog.records(service):
-            if record.instance.version == version and is_resolvable(record):
+        for batch in batches(self._node.catalog.rows(service)):
+            if any(map(is_resolvable, map(unpack, by_version(batch).get(version, ())))):
                 return True
             yield
         return False

@@ -178,7 +178,7 @@ def status_of(service: str, rule: RoutingRule, now_ms: int) -> RolloutStatus:
     """Return the status of a rule's rollout, without the figures that only ``Progress`` has."""
     rollout = rule.rollout
     assert rollout is not None
-    left_ms = rollout.since_ms + rollout.hold_ms - now_ms
+    held_ms = max(0, now_ms - rollout.since_ms)  # The writer's clock may be ahead.
     return RolloutStatus(
         service=service,
         version=rollout.version,
@@ -189,7 +189,7 @@ def status_of(service: str, rule: RoutingRule, now_ms: int) -> RolloutStatus:
         shares=rule.shares,
         started_ms=rollout.started_ms,
         hold_ms=rollout.hold_ms,
-        hold_left_ms=max(0, left_ms) if rollout.state == "running" else 0,
+        hold_left_ms=max(0, rollout.hold_ms - held_ms) if rollout.state == "running" else 0,
         disputed_by=rollout.disputed_by,
     )
 
