@@ -176,6 +176,10 @@ class Catalog:
         """
         return (name,)
 
+    def shows_check_results(self) -> bool:
+        """Return True if the client may see the target and the output of every health check."""
+        return True
+
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the client may see the details of a service's health checks.
 

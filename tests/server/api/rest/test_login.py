@@ -200,3 +200,21 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
     for change in ("allow", "revoke", "secure", "enforce", "invite", "rotate-secret"):
         with pytest.raises(Denied, match="Only an admin"):
             await request_access(address, wire.AccessRequest(change, "vic"))
+
+
+async def test_viewer_sees_the_results_of_checks_but_not_their_credentials(server: Mounted) -> None:
+    admin = bearer(await allow(server.server, "ann", admin=True))
+    viewer = bearer(await allow(server.server, "vic", viewer=True, register=(), resolve=()))
+    consumer = bearer(await allow(server.server, "shop", register=(), resolve=("*",)))
+    probe = {"kind": "http", "target": "http://127.0.0.2:1/up", "headers": {"X-Key": "hunter2"}}
+    await server.request(ONE, 201, method="PUT", json=INSTANCE, headers=admin)
+    for name, check in ("web", probe), ("beat", {"kind": "manual"}):
+        response = await server.client.put(f"{ONE}/checks/{name}", json=check, headers=admin)
+        assert response.is_success, response.text
+    report = {"status": "critical", "output": "disk full"}
+    await server.request(f"{ONE}/checks/beat/report", method="POST", json=report, headers=admin)
+
+    for path in f"{ONE}/checks", "/v1/health/service/orders":
+        texts = [(await server.request(path, headers=h)).text for h in (admin, viewer, consumer)]
+        assert ["disk full" in text for text in texts] == [True, True, False]
+        assert ["hunter2" in text for text in texts] == [True, False, False]

@@ -126,7 +126,8 @@ class ConsulState:
         the principal may read the service.
         """
         catalog = self.reads.catalog
-        return service, catalog.shows_checks(service), catalog.shows_checks(""), catalog.shows("")
+        checks = catalog.shows_checks(service), catalog.shows_checks("")
+        return service, *checks, catalog.shows_check_results(), catalog.shows("")
 
     def service_version(self, service: ServiceName) -> Version:
         """Return the version of the data in the responses about a service."""

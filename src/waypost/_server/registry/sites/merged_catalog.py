@@ -114,6 +114,9 @@ class MergedCatalog:
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 
+    def shows_check_results(self) -> bool:
+        return True
+
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 

@@ -14,7 +14,7 @@ from functools import partial
 from msgspec import structs
 
 from waypost._protocol import wire
-from waypost._protocol.commands import CloseLockSession, DropNode, FireEvent, ReadKey
+from waypost._protocol.commands import CloseLockSession, Deregister, DropNode, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import AuthMode, Identity
 from waypost._protocol.routing import RoutingRule
@@ -115,10 +115,13 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.granted_as(name)
 
+    def shows_check_results(self) -> bool:
+        return self.identity.grants.viewer or self.identity.grants.admin
+
     def shows_checks(self, name: ServiceName) -> bool:
         if not name:
-            return self.identity.grants.viewer or may(self.identity, DropNode(""))
-        return may_request(self.identity, wire.CHECKS, name)
+            return may(self.identity, DropNode(""))
+        return may(self.identity, Deregister(name, ""))
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
@@ -273,14 +276,18 @@ class _FilteredChecks:
     def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
         shows = self._catalog.shows_checks
-        return tuple(each if shows(each.service) else _without_secrets(each) for each in states)
+        hide = _without_credentials if self._catalog.shows_check_results() else _without_secrets
+        return tuple(each if shows(each.service) else hide(each) for each in states)
+
+
+def _without_credentials(state: CheckState) -> CheckState:
+    check = structs.replace(state.check, headers={}, body="", args=(), external="")
+    return structs.replace(state, check=check)
 
 
 def _without_secrets(state: CheckState) -> CheckState:
-    check = structs.replace(
-        state.check, target="", headers={}, body="", args=(), external="", notes=""
-    )
-    check = structs.replace(check, tls_server_name="", registered_from="")
+    check = _without_credentials(state).check
+    check = structs.replace(check, target="", notes="", tls_server_name="", registered_from="")
     return structs.replace(state, check=check, output="")
 
 
