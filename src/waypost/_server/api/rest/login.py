@@ -121,7 +121,7 @@ def session_response(
 def _view(
     registry: NodeRegistry, request: Request, principal: Principal | None, login: Login | None
 ) -> SessionView:
-    mode = registry.unfiltered.catalog.mode
+    mode = registry.logins.mode
     identity = principal.identity if principal is not None and principal.is_limited else None
     return SessionView(
         "" if identity is None else identity.name,
@@ -134,7 +134,7 @@ def _view(
 
 
 def _login_refusal(registry: NodeRegistry, request: Request) -> str:
-    if registry.unfiltered.catalog.mode == "open":
+    if registry.logins.mode == "open":
         return "This registry is not secured, so it has no login. Run 'waypost secure' first."
     if request.client.is_exposed or _is_from_plain_page(request):
         return (

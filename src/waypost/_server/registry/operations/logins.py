@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import LogOut
+from waypost._protocol.identities import AuthMode
 from waypost._protocol.versions import V3
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
@@ -48,6 +49,11 @@ class Logins:
     def cluster(self) -> str:
         """The id of the cluster whose nodes accept the sessions."""
         return self._node.cluster
+
+    @property
+    def mode(self) -> AuthMode:
+        """The authentication mode. An open registry has no login."""
+        return self._node.catalog.mode
 
     @property
     def https_port(self) -> int:
