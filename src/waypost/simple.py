@@ -41,7 +41,7 @@ from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
 from waypost.balance import DEFAULT_POLICY, AffinityKey, Endpoint, Outcome, PolicyName
-from waypost.balance.pool import validate_policy
+from waypost.balance.policy_names import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._outbound.balancer import (
     SAFE_METHODS,

@@ -30,7 +30,7 @@ from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost.balance import PolicyName
-from waypost.balance.pool import validate_policy
+from waypost.balance.policy_names import validate_policy
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import (
     Instance,

@@ -16,7 +16,8 @@ from waypost.balance.affinity import AffinityKey
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
-from waypost.balance.pool import DEFAULT_POLICY, POLICIES, PolicyName, Pool
+from waypost.balance.policy_names import DEFAULT_POLICY, POLICIES, PolicyName
+from waypost.balance.pool import Pool
 
 __all__ = [
     "DEFAULT_POLICY",

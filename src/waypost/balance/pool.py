@@ -4,46 +4,30 @@
 to choose. A pick without a key never reads the clock. Time-dependent state, such as ejections and
 slow start, is updated when a call ends.
 
-If the service has a routing rule, a pick first chooses the version (``versions``), and the policy
+If the service has a routing rule, a pick first chooses the version (``routing``), and the policy
 then chooses within that version's group of instances (``group``).
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Literal, NoReturn
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NoReturn
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import RoutingRule
 from waypost.balance import outliers, overload
-from waypost.balance.affinity import Affinity, AffinityKey, digest_of
+from waypost.balance.affinity import AffinityKey, digest_of
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.group import Group, sample_of
 from waypost.balance.latency import PATIENCE, Latency
 from waypost.balance.least_response_time import LeastResponseTime
 from waypost.balance.outcome import Outcome
-from waypost.balance.policy import Policy, Rng
-from waypost.balance.random import Random
-from waypost.balance.refusal import why_none, why_not_pinned
-from waypost.balance.round_robin import RoundRobin
+from waypost.balance.policy import Rng
+from waypost.balance.policy_names import PolicyName, validate_keyed, validate_policy
+from waypost.balance.refusal import why_none, why_not_pinned, why_unfit
+from waypost.balance.routing import Routing
 from waypost.balance.shares import NEVER, SLOW_START_NS
-from waypost.balance.split import golden_sequence
-from waypost.balance.versions import Versions
-from waypost.balance.weighted import Weighted
-from waypost.errors import Invalid, NoInstance, did_you_mean
+from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, resolvable
-
-PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
-"""The name of a load-balancing policy."""
-POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
-    "affinity": LeastResponseTime,  # This policy picks for the calls that have no key.
-    "least_response_time": LeastResponseTime,
-    "random": Random,
-    "round_robin": RoundRobin,
-    "weighted": Weighted,
-}
-"""The factory of each load-balancing policy, by name."""
-DEFAULT_POLICY: PolicyName = "least_response_time"
-"""The policy that clients use unless another is specified."""
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update from the registry.
@@ -126,7 +110,7 @@ class Pool:
         self._random = random
         self._service = service
         self._policy_name: PolicyName = policy
-        self._zone, self._panics = zone, panic
+        self._panics = panic
         self._clock = clock
         self._began_ns: int | None = None
         """The time at which the first call ended."""
@@ -136,15 +120,7 @@ class Pool:
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
-        self._whole = self._new_group()
-        """All instances. The group is used only while no split applies."""
-        self._groups: dict[str, Group] = {}
-        """The instances of each healthy version, if there is a rule."""
-        self._rule: RoutingRule | None = None
-        self._points: Iterator[int] | None = None
-        self._versions: Versions | None = None
-        """The split, or None if there is no rule or no version with a share is healthy."""
-        self._preferred: tuple[Endpoint, ...] = ()
+        self._routing = Routing(policy, zone, random, clock)
         self.on_ejected: Callable[[Endpoint], None] = lambda _: None
         self._latency = Latency(clock)
         self._known: dict[InstanceId, Endpoint] = {}
@@ -153,10 +129,6 @@ class Pool:
         self.allows_pinning = False
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
-
-    def _new_group(self) -> Group:
-        affinity = Affinity(self._clock) if self._policy_name == "affinity" else None
-        return Group(POLICIES[self._policy_name](self._random), affinity, self._random)
 
     def replace(
         self, records: Iterable[Record], *, excluded: int = 0, rule: RoutingRule | None = None
@@ -189,21 +161,8 @@ class Pool:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
             self._why_none = why_none(self._service, records, excluded)
-        self._whole.endpoints, self._whole.expected = self.endpoints, expected
-        self._rule = rule
-        self._share_out(now_ns, self._by_version(expected) if rule else {})
-
-    def _by_version(self, expected: Sequence[Endpoint]) -> dict[str, Group]:
-        healthy = set(self.endpoints)
-        members: dict[str, list[Endpoint]] = {}
-        for endpoint in expected:
-            members.setdefault(endpoint.instance.version, []).append(endpoint)
-        groups: dict[str, Group] = {}
-        for version, some in members.items():
-            if endpoints := tuple(each for each in some if each in healthy):
-                group = groups[version] = self._groups.get(version) or self._new_group()
-                group.endpoints, group.expected = endpoints, some
-        return groups
+        self._routing.replace(self.endpoints, expected, rule)
+        self._share_out(now_ns)
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
         """Apply the load weights from the registry. They expire after 30 seconds.
@@ -217,33 +176,19 @@ class Pool:
         self._due_ns = min(self._due_ns, self._weights_end_ns)
         for endpoint in self._known.values():
             endpoint.load_weight = max(weights.get(endpoint.id, 1.0), lightest)
-        for group in self._groups.values() if self._versions else (self._whole,):
+        for group in self._routing.groups_in_use:
             if group.preferred and isinstance(group.policy, LeastResponseTime):
                 group.policy.replace(group.preferred)
 
-    def _share_out(self, now_ns: int, groups: dict[str, Group] | None = None) -> None:
-        """Update the shares, and only then publish the groups to threads that are picking."""
+    def _share_out(self, now_ns: int) -> None:
         if now_ns >= self._weights_end_ns:
             self.weigh({})
-        groups, rule = self._groups if groups is None else groups, self._rule
-        dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
-        if rule and (shares := rule.shares_among(groups)):
-            self._points = self._points or golden_sequence(self._random)
-            self._versions = versions = Versions(rule, groups, self._points, now_ns)
-            self.pick_now = versions.pick
-            for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
-                endpoint.why = f"ejected because {endpoint.why_ejected}"
-            self.serving = tuple(each for each in self.endpoints if each.instance.version in shares)
-            self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
-            self._latency.replace(tuple(e for group in groups.values() for e in group.preferred))
-        else:
-            dues_ns.append(self._whole.share_out(self._zone, now_ns))
-            self._versions, self.serving = None, self.endpoints
-            self._preferred = self._whole.preferred
-            self._latency.replace(self._preferred)
-            self.pick_now = self._whole.policy.pick if self._preferred else self._refuse
-        self._groups, self.allows_pinning = groups, rule is not None and rule.allows_pinning
-        self._shared_ns, self._due_ns = now_ns, min(*dues_ns, self._weights_end_ns)
+        routing = self._routing
+        due_ns = routing.share_out(now_ns)
+        self._latency.replace(tuple(e for group in routing.groups_in_use for e in group.preferred))
+        self.pick_now = routing.pick or self._refuse
+        self.serving, self.allows_pinning = routing.serving, routing.allows_pinning
+        self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
 
     def pick(self, key: AffinityKey | None = None, version: str = "") -> Endpoint:
         """Pick the instance for a new call.
@@ -288,13 +233,13 @@ class Pool:
             NoInstance: No untried instance is available.
             Invalid: A key was passed, but the policy is not "affinity".
         """
-        digest, versions, now_ns = self._digest(key), self._versions, self._clock()
+        digest, versions, now_ns = self._digest(key), self._routing.versions, self._clock()
         if versions and tried and not (version and self.allows_pinning):
             groups = versions.for_retry(filter(None, map(self.find, tried)), digest, self._random)
         else:
             groups = [self._first_group(digest, version)]
         for skipped in (avoided.union(tried), tried) if avoided else (tried,):
-            for at_ns in (now_ns, NEVER):  # By the second time, every ejection has ended.
+            for at_ns in (now_ns, NEVER):  # At ``NEVER``, every ejection has ended.
                 for group in groups:
                     if endpoint := group.pick_except(skipped, digest, at_ns):
                         return endpoint
@@ -314,7 +259,7 @@ class Pool:
         """
         if not (version and self.allows_pinning):
             return self.serving
-        group = self._groups.get(version)
+        group = self._routing.groups.get(version)
         return group.endpoints if group else ()
 
     def _digest(self, key: AffinityKey | None) -> bytes | None:
@@ -325,13 +270,11 @@ class Pool:
 
     def _first_group(self, digest: bytes | None, version: str) -> Group:
         if version and self.allows_pinning:
-            if group := self._groups.get(version):
+            if group := self._routing.groups.get(version):
                 return group
             records = [each.record for each in self._known.values()]
             raise NoInstance(why_not_pinned(self._service, version, records))
-        if versions := self._versions:
-            return versions.first(digest)
-        return self._whole if self._whole.preferred else self._refuse()
+        return self._routing.first(digest) or self._refuse()
 
     def start(self, endpoint: Endpoint) -> None:
         """Record the start of a call, which must later end with ``finish`` or ``abandon``.
@@ -388,7 +331,7 @@ class Pool:
             self._share_out(now_ns)
             self.on_ejected(endpoint)
         elif endpoint.is_out and self._have_all_left_failed(endpoint, now_ns):
-            outliers.pardon(self._rivals(endpoint)[0], now_ns)
+            outliers.pardon(self._routing.rivals(endpoint)[0], now_ns)
             self._share_out(now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
@@ -407,35 +350,22 @@ class Pool:
             overload.note_acceptance(endpoint)
             outliers.note_served(endpoint)
             if outcome == "success" and outliers.note_latency(endpoint, elapsed_ns):
-                return outliers.why_slow(endpoint, sample_of(self._group_of(endpoint).endpoints))
+                peers = sample_of(self._routing.group_of(endpoint).endpoints)
+                return outliers.why_slow(endpoint, peers)
             return ""
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(elapsed_ns, PATIENCE * self._latency.usual_ns)
         outliers.note_failure(endpoint, failure, now_ns - elapsed_ns, now_ns, self._served_ns)
-        peers = sample_of(self._rivals(endpoint)[0])
+        peers = sample_of(self._routing.rivals(endpoint)[0])
         for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
             peer.known_until_s = 0.0
         if why := outliers.why_failing(endpoint, failure, peers):
             self._latency.penalize(endpoint)
         return why
 
-    def _group_of(self, endpoint: Endpoint) -> Group:
-        group = self._groups.get(endpoint.instance.version) if self._versions else None
-        return group or self._whole
-
-    def _rivals(self, endpoint: Endpoint) -> tuple[Sequence[Endpoint], Sequence[Endpoint]]:
-        """Return the instances that an instance's failures are compared with, and those in use.
-
-        During a rollout, the rollout compares the versions, so the pool does not.
-        """
-        if self._versions and self._versions.is_rollout:
-            group = self._groups.get(endpoint.instance.version)
-            return (group.endpoints, group.preferred) if group else ((), ())
-        return self.serving, self._preferred
-
     def _have_all_left_failed(self, endpoint: Endpoint, now_ns: int) -> bool:
-        rivals, left = self._rivals(endpoint)
+        rivals, left = self._routing.rivals(endpoint)
         have_failed = all(each.is_out for each in left)
         return have_failed and any(each.returns_ns > now_ns for each in rivals)
 
@@ -459,31 +389,27 @@ class Pool:
         Returns:
             The state of every instance, and the instances that the policy compared.
         """
-        pickable, unit, versions = set(self.endpoints), self._latency.unit(), self._versions
+        pickable, unit, routing = set(self.endpoints), self._latency.unit(), self._routing
 
         def candidate(each: Endpoint) -> Candidate:
-            share, why = (each.share, each.why) if each in pickable else (0.0, _unfit(each.record))
-            if versions and each in pickable and (why_unused := versions.why_unused(each)):
-                share, why = 0.0, why_unused
+            why = routing.why_unused(each) if each in pickable else why_unfit(each.record)
+            share, why = (0.0, why) if why else (each.share, each.why)
             address = join_host_port(each.instance.host, each.instance.port)
             slowness = each.cost / unit
             return Candidate(
                 each.id, address, share, why, each.in_flight, slowness, each.load_weight
             )
 
-        policy = (self._group_of(chosen) if chosen else self._whole).policy
+        policy = routing.group_of(chosen).policy if chosen else None
         compared = policy.compared if isinstance(policy, LeastResponseTime) else ()
         if chosen not in compared:  # Another thread's pick has overwritten the comparison.
             compared = ()
-        sampled, known = (
-            map(candidate, dict.fromkeys(compared)),
-            map(candidate, self._known.values()),
-        )
+        versions = routing.versions
         return Choice(
             self._policy_name,
             None if chosen is None else candidate(chosen),
-            tuple(sampled),
-            tuple(known),
+            tuple(map(candidate, dict.fromkeys(compared))),
+            tuple(map(candidate, self._known.values())),
             self._latency.usual_ns / 1e6,
             versions.split.shares.get(chosen.instance.version, 0) if versions and chosen else None,
         )
@@ -504,32 +430,5 @@ class Pool:
         raise NoInstance(self._why_none)
 
 
-def validate_policy(policy: str) -> None:
-    """Raise ``Invalid`` if ``policy`` is not the name of a load-balancing policy."""
-    if policy not in POLICIES:
-        raise Invalid(
-            f"The policy option must be one of {', '.join(POLICIES)}, not {policy!r}."
-            + did_you_mean(policy, POLICIES),
-            field="policy",
-        )
-
-
-def validate_keyed(policy: str) -> None:
-    """Raise ``Invalid`` unless the policy uses keys."""
-    if policy != "affinity":
-        raise Invalid(
-            f"The {policy} policy does not use a key. Pass policy='affinity', or omit the key.",
-            field="key",
-        )
-
-
 def _should_serve(record: Record) -> bool:
     return record.health not in ("starting", "draining") and record.instance.weight != 0
-
-
-def _unfit(record: Record) -> str:
-    """Return the reason why an instance cannot receive calls."""
-    what = "suspect" if record.suspect else record.health
-    return ": ".join(
-        filter(None, ("weight 0" if record.instance.weight == 0 else what, record.why))
-    )

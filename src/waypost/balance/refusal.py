@@ -1,4 +1,4 @@
-"""Builds the error message for a service without a pickable instance."""
+"""Explains why an instance, a version or a whole service cannot receive calls."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -48,6 +48,13 @@ def why_not_pinned(service: ServiceName, version: str, records: Sequence[Record]
         f"({counts or 'none is registered or matches the filters'}). Start a healthy instance of "
         f"that version, or remove the {PIN_HEADER} header."
     )
+
+
+def why_unfit(record: Record) -> str:
+    """Return the reason why an instance cannot be picked."""
+    health = "suspect" if record.suspect else record.health
+    state = "weight 0" if record.instance.weight == 0 else health
+    return f"{state}: {record.why}" if record.why else state
 
 
 def _kind(record: Record) -> str:

@@ -15,7 +15,7 @@ from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
 from waypost.balance import DEFAULT_POLICY, PolicyName
-from waypost.balance.pool import validate_keyed, validate_policy
+from waypost.balance.policy_names import validate_keyed, validate_policy
 from waypost.errors import Invalid
 from waypost.integrations._outbound.call_request import KeyFunction
 from waypost.integrations._outbound.route import Route

@@ -1,0 +1,165 @@
+"""Divides a pool's instances into groups by its routing rule, and selects the group for a call.
+
+Invariants:
+
+- A version without a share receives only pinned calls, unless no version with a share is healthy.
+- During a rollout, only the registry's health states take a version's share away. Otherwise, a
+  consumer would avoid a bad version, and the rollout would not see its failures.
+- A group is published only after its policy has instances, and a published ``Versions`` object is
+  not changed, so a pick needs no lock.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from waypost._protocol.routing import RoutingRule
+from waypost.balance.affinity import Affinity
+from waypost.balance.endpoint import Endpoint
+from waypost.balance.group import Group
+from waypost.balance.policy import Rng
+from waypost.balance.policy_names import POLICIES, PolicyName
+from waypost.balance.split import Split, golden_sequence
+
+_ATTEMPTS_PER_VERSION: Final = 2
+"""The number of failed attempts after which a call prefers the other versions.
+
+One failure is usually the instance's fault, and leaving the version then would send all retries to
+a small canary. With the default of three attempts, the last one still escapes a broken version.
+"""
+
+
+class Versions:
+    """The healthy versions of a service that has a routing rule, and their current shares."""
+
+    def __init__(
+        self, rule: RoutingRule, groups: Mapping[str, Group], points: Iterator[int], now_ns: int
+    ) -> None:
+        """Compute the shares. At least one of the groups must have a share in the rule."""
+        self._groups = groups
+        self.is_rollout = rule.rollout is not None and rule.rollout.is_active
+        shares = rule.shares_among(groups)
+        ejected = [] if self.is_rollout else [v for v in shares if groups[v].is_ejected(now_ns)]
+        self.ejected = ejected if len(ejected) < len(shares) else []
+        """The versions that have lost their share because all of their instances are ejected."""
+        self.split = Split(rule.shares_among(shares.keys() - self.ejected), points)
+
+    def pick(self) -> Endpoint:
+        """Pick the instance for a first attempt without a key."""
+        return self._groups[self.split.next_version()].policy.pick()
+
+    def first(self, digest: bytes | None) -> Group:
+        """Return the group for a first attempt."""
+        split = self.split
+        return self._groups[split.versions_for(digest)[0] if digest else split.next_version()]
+
+    def for_retry(
+        self, tried: Iterable[Endpoint], digest: bytes | None, random: Rng
+    ) -> list[Group]:
+        """Return the groups that a retry may use, beginning with the best."""
+        failures = Counter(each.instance.version for each in tried)
+        versions = self.split.versions_for(digest) if digest else self.split.shuffled(random)
+        versions.sort(key=lambda version: failures[version] >= _ATTEMPTS_PER_VERSION)
+        return [self._groups[version] for version in (*versions, *self.ejected)]
+
+
+class Routing:
+    """The groups of a pool: one for each version, and one for the calls that ignore versions."""
+
+    def __init__(
+        self, policy: PolicyName, zone: str, random: Rng, clock: Callable[[], int]
+    ) -> None:
+        self._policy: PolicyName = policy
+        self._zone, self._random, self._clock = zone, random, clock
+        self._rule: RoutingRule | None = None
+        self._points: Iterator[int] | None = None
+        self._whole = self._new_group()
+        """All instances. The group is used only while no split applies."""
+        self.groups: dict[str, Group] = {}
+        """The instances of each healthy version, if there is a rule."""
+        self._next_groups = self.groups
+        self.versions: Versions | None = None
+        """The split, or None if there is no rule or no version with a share is healthy."""
+        self.serving: tuple[Endpoint, ...] = ()
+        """The healthy instances, except those whose version has no share."""
+        self._preferred: tuple[Endpoint, ...] = ()
+
+    def _new_group(self) -> Group:
+        affinity = Affinity(self._clock) if self._policy == "affinity" else None
+        return Group(POLICIES[self._policy](self._random), affinity, self._random)
+
+    def replace(
+        self, healthy: tuple[Endpoint, ...], expected: Sequence[Endpoint], rule: RoutingRule | None
+    ) -> None:
+        """Set the instances and the rule, which take effect with the next ``share_out``."""
+        self._whole.endpoints, self._whole.expected = healthy, expected
+        self._rule, self._next_groups = rule, {}
+        if rule is None:
+            return
+        members: dict[str, list[Endpoint]] = {}
+        for endpoint in expected:
+            members.setdefault(endpoint.instance.version, []).append(endpoint)
+        usable = set(healthy)
+        for version, some in members.items():
+            if endpoints := tuple(each for each in some if each in usable):
+                group = self._next_groups[version] = self.groups.get(version) or self._new_group()
+                group.endpoints, group.expected = endpoints, some
+
+    def share_out(self, now_ns: int) -> int:
+        """Update the shares, publish the groups, and return the time of the next update."""
+        groups, rule, whole = self._next_groups, self._rule, self._whole
+        dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
+        if rule and (shares := rule.shares_among(groups)):
+            self._points = self._points or golden_sequence(self._random)
+            self.versions = versions = Versions(rule, groups, self._points, now_ns)
+            for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
+                endpoint.why = f"ejected because {endpoint.why_ejected}"
+            self.serving = tuple(e for e in whole.endpoints if e.instance.version in shares)
+            self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
+        else:
+            dues_ns.append(whole.share_out(self._zone, now_ns))
+            self.versions, self.serving, self._preferred = None, whole.endpoints, whole.preferred
+        self.groups = groups
+        return min(dues_ns)
+
+    @property
+    def allows_pinning(self) -> bool:
+        return self._rule is not None and self._rule.allows_pinning
+
+    @property
+    def groups_in_use(self) -> Iterable[Group]:
+        return self.groups.values() if self.versions else (self._whole,)
+
+    @property
+    def pick(self) -> Callable[[], Endpoint] | None:
+        """The function that picks for a call without a key, or None if there is no instance."""
+        if self.versions:
+            return self.versions.pick
+        return self._whole.policy.pick if self._preferred else None
+
+    def first(self, digest: bytes | None) -> Group | None:
+        """Return the group for a first attempt, or None if there is no instance."""
+        if versions := self.versions:
+            return versions.first(digest)
+        return self._whole if self._whole.preferred else None
+
+    def group_of(self, endpoint: Endpoint) -> Group:
+        group = self.groups.get(endpoint.instance.version) if self.versions else None
+        return group or self._whole
+
+    def rivals(self, endpoint: Endpoint) -> tuple[Sequence[Endpoint], Sequence[Endpoint]]:
+        """Return the instances that an instance's failures are compared with, and those in use.
+
+        During a rollout, the rollout compares the versions, so the pool does not.
+        """
+        if self.versions and self.versions.is_rollout:
+            group = self.groups.get(endpoint.instance.version)
+            return (group.endpoints, group.preferred) if group else ((), ())
+        return self.serving, self._preferred
+
+    def why_unused(self, endpoint: Endpoint) -> str:
+        """Return the reason why a healthy instance's version receives no calls, or ""."""
+        versions, version = self.versions, endpoint.instance.version
+        if versions is None or version in versions.split.shares:
+            return ""
+        return endpoint.why if version in versions.ejected else f"version {version!r} has no share"
