@@ -174,6 +174,20 @@ def test_one_follows_the_split(world: World, server: str, registry: BlockingRegi
     assert found.json["instance"]["id"] == "1"
 
 
+def test_one_follows_the_cached_split_without_a_registry(world: World) -> None:
+    with world.serving() as registry:
+        server = registry.native
+        for version, weight in (("1", "1"), ("2", "1000")):
+            described = ("--id", version, "--version", version, "--weight", weight, "--ttl", "0")
+            world.run("register", "halved", "--port", "8000", *described, server=server)
+        world.run("split", "halved", "1=100", server=server)
+        world.run("resolve", "halved", "--one", server=server)
+
+    found = world.run("resolve", "halved", "--one", "--policy", "weighted", server=server)
+
+    assert (found.json["source"], found.json["instance"]["id"]) == ("disk", "1")
+
+
 def test_an_unknown_policy_is_a_wrong_command_line(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:

@@ -108,10 +108,8 @@ async def resolve(
         )
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
-        is_live = result.source not in ("cache", "disk")
         has_versions = len({each.instance.version for each in records}) > 1
-        rule = await _rule_of(registry, name) if is_live and has_versions else None
-        pool.replace(records, rule=rule)
+        pool.replace(records, rule=await _rule_of(registry, name) if has_versions else None)
         records = (pool.pick().record,)
     age_ms = round(result.age * 1000)
     if output.is_for_people():
@@ -128,11 +126,10 @@ async def resolve(
 
 
 async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:
-    try:
-        splits = (await registry.splits(name)).splits
-    except waypost.Rejected:  # The cluster version has no splits.
-        return None
-    return RoutingRule(splits[0].shares) if splits else None
+    """Return the service's routing rule from a watch, which also caches it for an outage."""
+    service = core_of(registry).service(name, DEFAULT_POLICY)
+    await service.ready()
+    return service.live_view.rule
 
 
 async def _explain_none(registry: "waypost.Registry", name: str) -> None:
