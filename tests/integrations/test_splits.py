@@ -224,3 +224,19 @@ async def test_a_call_that_needs_tls_chooses_the_version_first(registry: waypost
 
     first, *others = [attempt.choice.chosen.id for attempt in reports[0].attempts]
     assert (first, sorted(others)) == ("new-0", ["new-1", "new-2"])
+
+
+async def test_a_call_that_needs_tls_keeps_to_the_split_and_retries_on_tls(
+    registry: waypost.Registry,
+) -> None:
+    """A canary that is the first to declare TLS must not receive all calls."""
+    async with replicas(count=0, dead=1) as there, caller("aiohttp") as call:
+        for id_ in ("old-0", "old-1", "new-0"):
+            meta = {"scheme": "https"} if id_ == "new-0" else {}
+            where = {"host": "127.0.0.1", "port": there.ports[0]}
+            await registry.register("orders", **where, id=id_, version=id_[:-2], meta=meta)
+        await registry.split("orders", {"old": 99.9999, "new": 0.0001})
+        with waypost.explain() as reports, pytest.raises(OSError, match="connect"):
+            await call("GET", "https://orders/")
+
+    assert [each.choice.chosen.id[:-2] for each in reports[0].attempts] == ["old", "new", "old"]
