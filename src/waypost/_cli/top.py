@@ -23,15 +23,15 @@ from waypost._protocol.diagnostics import (
     PastSplit,
     ServiceTraffic,
     TrafficFigures,
+    TrafficSummary,
     decode_history,
 )
 from waypost._protocol.json_views import status_json_view
+from waypost._protocol.traffic import ERROR_RATE_HIGH
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
 _FIGURES: Final = ("REQ/S", "ERRORS", "P99")
-_ERROR_RATE_HIGH: Final = 0.01
-"""The share of errors that is shown in red. Few services aim for less than 99% successes."""
 _CONSUMERS_MAX: Final = 8
 """The number of consumers to show, which leaves room for the instances."""
 _INSTANCES_MAX: Final = 200
@@ -82,6 +82,8 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
         else styled("Accepting writes", "green")
     )
     counts = f"{now.matching} services, {now.down} down, {now.degraded} degraded"
+    if now.with_errors is not None:
+        counts += f", {now.with_errors} with errors"
     head = f"{output.time_text(status.wall_ms)}  {status.engine}"
     if now.quorum:
         head += f", quorum {now.quorum} of {len(status.members)}"
@@ -104,7 +106,7 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
                 if each.pickable < each.instances
                 else "green",
             ),
-            *_cells(each.traffic, is_disputed=bool(each.traffic and each.traffic.is_disputed)),
+            *_cells(each.traffic),
             ", ".join(f"{count} {health}" for health, count in each.by_health.items())
             or "no instances left",
         )
@@ -163,11 +165,12 @@ def _rank(figures: TrafficFigures) -> tuple[float, float]:
     return -figures.errors, -figures.rate
 
 
-def _cells(figures: TrafficFigures | None, *, is_disputed: bool = False) -> list[str | Text]:
+def _cells(figures: TrafficFigures | None) -> list[str | Text]:
     if figures is None:
         return ["-"] * len(_FIGURES)
+    is_disputed = isinstance(figures, TrafficSummary) and figures.is_disputed
     errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
-    color = "red" if figures.error_rate >= _ERROR_RATE_HIGH else "yellow" if is_disputed else ""
+    color = "red" if figures.error_rate >= ERROR_RATE_HIGH else "yellow" if is_disputed else ""
     p99 = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
     return [_number(figures.rate), styled(errors, color), p99]
 

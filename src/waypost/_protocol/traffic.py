@@ -25,6 +25,8 @@ REPORT_S: Final = 5.0
 
 The interval lets a rollout react within seconds, and keeps thousands of consumers cheap.
 """
+ERROR_RATE_HIGH: Final = 0.01
+"""The error rate from which a service is not healthy. Few services aim for less than 99%."""
 ROWS_PER_REPORT_MAX: Final = 200
 """The maximum number of instances in one frame, so that a node processes a frame quickly."""
 REPORT_BYTES_MAX: Final = 256 << 10

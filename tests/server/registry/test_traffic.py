@@ -1,14 +1,27 @@
 """How a node aggregates traffic reports: rates, caps, limits and pacing."""
 
 import asyncio
+import io
 import random
+import re
 from collections.abc import Mapping
 from typing import Any, cast
 
+import msgspec
 import pytest
+from msgspec.structs import replace
+from rich.console import Console
 
-from waypost._protocol.diagnostics import ServiceTraffic, TrafficSummary
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport, bucket_of
+from waypost._cli import top
+from waypost._protocol.diagnostics import ServiceHealth, ServiceTraffic, TrafficSummary
+from waypost._protocol.traffic import (
+    ERROR_RATE_HIGH,
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+    bucket_of,
+)
+from waypost._server.registry.diagnostics.ranking import ORDERS
 from waypost._server.registry.traffic import reports, store, views
 from waypost._server.registry.traffic.reports import Traffic, validate_report
 from waypost.errors import Invalid, Overloaded
@@ -207,6 +220,43 @@ async def test_outvoted_consumer_keeps_its_own_row_and_its_uncapped_counts() -> 
     row = (seen.consumers or [])[-1]
     assert (row.consumer, row.current.rate, row.current.error_rate) == ("unlucky", 100, 0.5)
     assert uncapped["unlucky"] == counts(500, 250)
+
+
+async def test_disputed_service_is_marked_in_the_metrics_until_the_dispute_ends() -> None:
+    lab = Lab()
+
+    async def disputed(is_shown: bool = True) -> list[tuple[dict[str, str], float]]:
+        metrics = await views.traffic_metrics(lab.traffic, lambda _: is_shown)
+        return next(each.samples for each in metrics if each.name == "waypost_traffic_disputed")
+
+    await lab.run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
+    assert await disputed() == [({"service": "orders"}, 1)]
+    assert await disputed(is_shown=False) == []
+    await lab.run(a=counts(500), b=counts(500), unlucky=counts(500))
+    assert await disputed() == []
+
+
+async def test_disputed_service_does_not_look_healthy_in_top() -> None:
+    seen = await Lab().run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
+    assert now(seen).error_rate < ERROR_RATE_HIGH
+    disputed = ServiceHealth("orders", 2, 2, {"passing": 2}, traffic=now(seen))
+    agreed = replace(disputed, traffic=replace(now(seen), is_disputed=False))
+
+    assert ORDERS["health"](disputed) < ORDERS["health"](agreed)
+    Console(file=(text := io.StringIO()), width=80).print(top._traffic_screen("orders", seen))
+    assert re.search(r"\(all\).*\(disputed\)", text.getvalue())
+
+
+async def test_relayed_service_without_rows_is_ignored() -> None:
+    lab = Lab()
+    await lab.run(shop=counts(500))
+    report = TrafficReport("empty", 5_000, {"orders": [], "invented": []})
+
+    await lab.traffic.take_from_client(msgspec.msgpack.encode((0.0, [("", 0.0, report)])))
+    seen = await lab.run(3, shop=counts(500))
+
+    assert [row.consumer for row in seen.consumers or ()] == ["shop"]
+    assert list(lab.traffic.store.services) == ["orders"]
 
 
 async def test_full_store_evicts_from_the_largest_identity(monkeypatch: pytest.MonkeyPatch) -> None:

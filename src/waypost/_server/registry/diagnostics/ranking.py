@@ -4,9 +4,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.traffic import ERROR_RATE_HIGH
 
-ERROR_RATE_HIGH: Final = 0.01
-"""The error rate from which a service is not healthy. Few services aim for less than 99%."""
 ERROR_RATE_SEVERE: Final = 0.05
 """The error rate from which users notice failures, and the console shows a service in red."""
 
@@ -23,6 +22,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
         service.pickable > 0,
         not has_errors(service, ERROR_RATE_SEVERE),
         not has_errors(service),
+        not (service.traffic and service.traffic.is_disputed),  # The cap may hide real errors.
         service.pickable / (service.instances or 1),
         "warning" not in service.by_health,
         service.traffic is None,

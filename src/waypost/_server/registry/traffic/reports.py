@@ -188,6 +188,8 @@ class Traffic:
         """Store a report and notify the callbacks. Return the cost of the report, in rows."""
         period, size = (ended_s - max(report.period_ms, 1) / 1000, ended_s), _ROWS_PER_FRAME
         for name, rows in report.services.items():
+            if not rows:
+                continue
             by_version: dict[str, Counts] = {}
             for row in rows:
                 total = by_version.get(row.version) or by_version.setdefault(row.version, Counts())

@@ -335,6 +335,11 @@ class TrafficStore:
             service.summary = self.end, summary
         return service.summary[1]
 
+    def is_disputed(self, name: ServiceName) -> bool:
+        """Return True if the identities disagreed about a service in one of its latest slots."""
+        service = self.services.get(name)
+        return service is not None and any(slot.is_disputed for slot in service.recent.values())
+
     def own_counts(self) -> Iterator[tuple[ServiceName, str, Counts]]:
         """Yield the attempts of this node's own clients by service and version."""
         for name, service in list(self.services.items()):

@@ -128,6 +128,9 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
         samples["requests"].append((labels, counts.requests))
         samples["errors"].append((labels, counts.errors))
         samples["latency"] += _histogram(labels, counts)
+    async for name in cooperatively(list(traffic.store.services)):
+        if traffic.store.is_disputed(name) and shows(name):
+            samples["disputed"].append(({"service": name}, 1))
     return [
         Metric(
             "waypost_traffic_requests_total",
@@ -146,6 +149,12 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             "histogram",
             "Latency of the reported attempts that did not fail.",
             samples["latency"],
+        ),
+        Metric(
+            "waypost_traffic_disputed",
+            "gauge",
+            "Services whose consumers contradict each other, as reported to any node.",
+            samples["disputed"][:EXPORTED_MAX],
         ),
         Metric(
             "waypost_traffic_unlisted",
