@@ -224,7 +224,8 @@ class Pool:
                 version is chosen as for a new call.
             key: The affinity key. The retry goes to the key's next instance.
             version: The version to pin the call to. It is ignored unless ``allows_pinning`` is set.
-            avoided: The ids of instances to use only if no other instance is left.
+            avoided: The ids of instances to use only if no other instance is left. They do not
+                affect the version of a new call.
 
         Returns:
             An endpoint that has not been tried.
