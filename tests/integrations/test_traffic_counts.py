@@ -24,8 +24,9 @@ class Counted:
     is_scheduled = True
 
     def __init__(self, service: Any) -> None:
-        self.attempts = Counter[tuple[str, str, str, int]]()
-        service._traffic = self
+        self.attempts = Counter[tuple[str, str, str, bool, bool, int]]()
+        self.unanswered: set[Any] = set()
+        service.traffic = self
 
     @classmethod
     def of(cls, balancer: waypost.Balancer) -> "Counted":
@@ -40,6 +41,7 @@ class Counted:
     async def expect(self, timed: int, failed: int = 0) -> None:
         await until(lambda: len(self.buckets) >= timed + failed)
         assert [min(bucket, 0) for bucket in self.buckets] == [FAILED] * failed + [0] * timed
+        assert not self.unanswered
 
 
 @pytest.mark.parametrize("name", CALLERS)
@@ -56,6 +58,7 @@ async def test_retries_count_and_client_errors_are_no_errors(
             with suppress(Exception):
                 await call("POST", "http://orders/")
             await counted.expect(timed=2, failed=3)
+            assert sum(is_client_error for *_, is_client_error, _ in counted.attempts) == 1
 
             for _ in range(10):  # Successes skip the pool while an instance is known to be fast.
                 for endpoint in balancer._router.route_to("orders").service.pool.endpoints:
@@ -81,6 +84,7 @@ async def test_stream_counts_when_it_ends_with_the_time_to_its_headers(
         counted = Counted.of(balancer := there.balancer())
         client = httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer))
         async with client, client.stream("POST", "http://orders/") as response:
+            assert not counted.unanswered
             hours = iter(range(10**18, 10**19, 3_600 * 10**9))
             monkeypatch.setattr(open_body, "monotonic_ns", lambda: next(hours))
             there.go_on.set()
@@ -102,7 +106,7 @@ async def test_grpc_calls_count_and_streams_have_no_latency(kind: str) -> None:
         async with streams(kind, balancer) as (start, read):
             stream = await start()
             while await read(stream):
-                pass
+                assert not counted.unanswered
             await until(lambda: counted.buckets)
         assert counted.buckets == [UNTIMED]
 

@@ -27,7 +27,7 @@ from waypost._protocol.diagnostics import (
     decode_history,
 )
 from waypost._protocol.json_views import status_json_view
-from waypost._protocol.traffic import ERROR_RATE_HIGH
+from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
@@ -120,7 +120,7 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
             for each in status.all_problems()
             if each.message != status.unready_reason
         ),
-        _table(("MEMBER", "ROLE", "LAG"), members),
+        *([_table(("MEMBER", "ROLE", "LAG"), members)] if members else []),
         _table(("SERVICE", "USABLE", *_FIGURES, "HEALTH"), services),
         _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),
     )
@@ -171,8 +171,10 @@ def _cells(figures: TrafficFigures | None) -> list[str | Text]:
     is_disputed = isinstance(figures, TrafficSummary) and figures.is_disputed
     errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
     color = "red" if figures.error_rate >= ERROR_RATE_HIGH else "yellow" if is_disputed else ""
-    p99 = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
-    return [_number(figures.rate), styled(errors, color), p99]
+    p99: str | Text = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
+    if figures.overdue and (figures.p99_ms or 0) < OVERDUE_S * 1000:  # The p99 hides these calls.
+        p99 = styled(f"{p99} ({figures.overdue:,} overdue)", "yellow")
+    return [_number(figures.rate), styled(errors, color) if figures.requests else "-", p99]
 
 
 def _number(value: float) -> str:

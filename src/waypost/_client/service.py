@@ -21,7 +21,7 @@ from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.traffic import FAILED, UNTIMED, TrafficReporter
+from waypost._client.traffic import FAILED, OVERDUE, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
 from waypost._protocol.traffic import bucket_of
 from waypost.balance import AffinityKey, Endpoint, Outcome, PolicyName, Pool
@@ -172,7 +172,7 @@ class LiveService:
         self._client_loop = client_loop
         self.live_view = live_view
         self._query = query
-        self._traffic = traffic
+        self.traffic = traffic
         self._timeout_s = timeout_s
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
@@ -213,10 +213,13 @@ class LiveService:
         await self.live_view.ready(self._timeout_s)
         self.refresh()
 
-    def begin(self, endpoint: Endpoint) -> "StartedCall":
+    def begin(
+        self, endpoint: Endpoint, is_pinned: bool = False, is_timed: bool = True
+    ) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
-        When the call finishes, pass the returned object to ``end`` or ``release``.
+        When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
+        call can become overdue.
         """
         if self.live_view.is_choice_wanted:
             self.live_view.is_choice_wanted = False
@@ -226,7 +229,17 @@ class LiveService:
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
         self.in_flight += 1
-        return StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
+        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance, is_pinned)
+        if is_timed and (traffic := self.traffic) is not None:
+            traffic.unanswered.add(started)
+            if not traffic.is_scheduled:
+                traffic.schedule()
+        return started
+
+    def note_response(self, started: "StartedCall") -> None:
+        """Record that the response headers have arrived, so the call cannot become overdue."""
+        if self.traffic is not None:
+            self.traffic.unanswered.discard(started)
 
     def count(
         self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None
@@ -235,14 +248,18 @@ class LiveService:
 
         ``elapsed_ns`` is None if the duration says nothing about the instance.
         """
-        traffic, instance = self._traffic, started.instance
-        if traffic is None or SITE_KEY in instance.meta:
+        traffic, instance = self.traffic, started.instance
+        if traffic is None:
+            return
+        traffic.unanswered.discard(started)
+        if SITE_KEY in instance.meta:
             return
         if outcome not in _NO_ERRORS:
             bucket = FAILED
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-        key = self.live_view.service, instance.id, instance.version, bucket
+        name, is_client_error = self.live_view.service, outcome == "client_error"
+        key = name, instance.id, instance.version, started.is_pinned, is_client_error, bucket
         traffic.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
@@ -327,6 +344,14 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     began_ns: int
     instance: Instance
     """The instance as it was registered when the call began."""
+    is_pinned: bool = False
+
+    def count_overdue(self) -> None:
+        """Count the call as overdue for the next traffic report."""
+        traffic, instance = self.service.traffic, self.instance
+        if traffic is not None and SITE_KEY not in instance.meta:
+            key = self.service.name, instance.id, instance.version, self.is_pinned, False, OVERDUE
+            traffic.attempts[key] += 1
 
 
 class ServiceCall:

@@ -12,12 +12,14 @@ import logging
 import os
 from collections import defaultdict
 from contextlib import suppress
-from typing import Final
+from time import monotonic_ns
+from typing import Final, Protocol
 
 from waypost._client.channel import Channel
 from waypost._client.consumer_name import own_name
 from waypost._protocol import wire
 from waypost._protocol.traffic import (
+    OVERDUE_S,
     REPORT_S,
     ROWS_PER_REPORT_MAX,
     Counts,
@@ -32,16 +34,29 @@ FAILED: Final = -1
 """The value that replaces the latency bucket of an attempt that failed."""
 UNTIMED: Final = -2
 """The value that replaces the latency bucket of an attempt that has no meaningful duration."""
+OVERDUE: Final = -3
+"""The value that replaces the latency bucket of an open attempt that is overdue."""
+
+_Row = tuple[ServiceName, InstanceId, str, bool]
+_Key = tuple[ServiceName, InstanceId, str, bool, bool, int]
+
+
+class _OpenAttempt(Protocol):
+    @property
+    def began_ns(self) -> int: ...
+    def count_overdue(self) -> None: ...
 
 
 class TrafficReporter:
     """The attempts of one client since its last report."""
 
     def __init__(self, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
-        self.attempts = defaultdict[tuple[ServiceName, InstanceId, str, int], int](int)
-        """The number of attempts by service, instance, version and latency bucket."""
+        self.attempts = defaultdict[_Key, int](int)
+        """The attempts by service, instance, version, pinning, client error and latency bucket."""
+        self.unanswered: set[_OpenAttempt] = set()
+        """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
-        """Whether a report will follow. If not, call ``schedule`` after counting an attempt."""
+        """Whether a report will follow. If not, call ``schedule`` after adding an attempt."""
         self._channel, self._loop, self._pid = channel, loop, os.getpid()
         self._timer: asyncio.TimerHandle | None = None
         self._began_s = loop.time()
@@ -76,27 +91,42 @@ class TrafficReporter:
             self._timer.cancel()
             self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
-        empty = defaultdict[tuple[ServiceName, InstanceId, str, int], int](int)
+        self._count_overdue()
+        empty = defaultdict[_Key, int](int)
         attempts, self.attempts = self.attempts, empty
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
-        totals = defaultdict[tuple[ServiceName, InstanceId, str], Counts](Counts)
-        for (service, instance_id, version, bucket), count in list(attempts.items()):
-            counts = totals[service, instance_id, version]
+        totals = defaultdict[_Row, Counts](Counts)
+        for attempt, count in list(attempts.items()):
+            counts, (is_client_error, bucket) = totals[attempt[:4]], attempt[4:]
+            if bucket == OVERDUE:
+                counts.overdue += count
+                continue
             counts.requests += count
+            counts.client_errors += count * is_client_error
             if bucket == FAILED:
                 counts.errors += count
             elif bucket != UNTIMED:
-                counts.latency[bucket] = count
+                counts.latency[bucket] = counts.latency.get(bucket, 0) + count
         rows = list(totals.items())
         for start in range(0, len(rows), ROWS_PER_REPORT_MAX):
             report = TrafficReport(own_name(), period_ms, {})
-            for (service, *instance), counts in rows[start : start + ROWS_PER_REPORT_MAX]:
-                row = InstanceCounts(instance[0], instance[1], counts)
+            for key, counts in rows[start : start + ROWS_PER_REPORT_MAX]:
+                service, instance_id, version, is_pinned = key
+                row = InstanceCounts(instance_id, version, counts, is_pinned)
                 report.services.setdefault(service, []).append(row)
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
+
+    def _count_overdue(self) -> None:
+        before_ns = monotonic_ns() - OVERDUE_S * 10**9
+        for each in self.unanswered.copy():
+            if each.began_ns < before_ns:
+                self.unanswered.discard(each)
+                each.count_overdue()
+        if self.unanswered:
+            self.schedule()
 
     def _set_pace(self, response: "asyncio.Future[bytes]") -> None:
         if response.cancelled():

@@ -113,6 +113,8 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
     p99_ms: float | None
     requests: int
     errors: int
+    overdue: int
+    """The attempts that had no response after 5 seconds. The other figures omit open attempts."""
 
 
 class TrafficSummary(TrafficFigures, frozen=True, gc=False):

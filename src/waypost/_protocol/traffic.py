@@ -27,6 +27,11 @@ The interval lets a rollout react within seconds, and keeps thousands of consume
 """
 ERROR_RATE_HIGH: Final = 0.01
 """The error rate from which a service is not healthy. Few services aim for less than 99%."""
+OVERDUE_S: Final = 5
+"""The time after which an attempt without a response is reported as overdue.
+
+Many clients wait for minutes or forever, so a rollout cannot wait for their timeouts.
+"""
 ROWS_PER_REPORT_MAX: Final = 200
 """The maximum number of instances in one frame, so that a node processes a frame quickly."""
 REPORT_BYTES_MAX: Final = 256 << 10
@@ -60,11 +65,17 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     An attempt that the consumer abandoned counts with the time that the consumer waited. A gRPC
     stream is in no bucket, because the application decides how long it lasts.
     """
+    client_errors: int = 0
+    """The attempts that were answered with a client error."""
+    overdue: int = 0
+    """The attempts that were first found to be overdue. They count as requests when they end."""
 
     def add(self, other: "Counts") -> None:
         """Add the attempts of another period or consumer."""
         self.requests += other.requests
         self.errors += other.errors
+        self.client_errors += other.client_errors
+        self.overdue += other.overdue
         latency = self.latency
         for bucket, count in other.latency.items():
             latency[bucket] = latency.get(bucket, 0) + count
@@ -85,6 +96,8 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     id: str
     version: str
     counts: Counts
+    is_pinned: bool = False
+    """Whether the calls selected the version. Rollouts ignore them, as they are not a sample."""
 
 
 class TrafficReport(msgspec.Struct, array_like=True, gc=False):

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+import httpx
 import msgspec
 import pytest
 from rich.console import Console
@@ -143,14 +144,48 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
             await lab.there.register("orders", "o-1", version="2", host="127.1.0.1", incarnation=7)
             await until(lambda: service.instances[0].version == "2")
 
-        assert [version for _, _, version, _ in reporter.attempts] == ["1"]
+        assert [version for _, _, version, *_ in reporter.attempts] == ["1"]
+
+
+async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with opened() as lab:
+        lab.traffic.shortest_s = 0.01
+        monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0.05)
+        async with (
+            waypost.connect(lab.address, cache_dir=None) as registry,
+            registry.service("orders").call(),
+        ):
+            await until(lambda: lab.seen)
+            await lab.close_slots()
+            seen = msgspec.convert(await lab.get("services/orders/traffic"), ServiceTraffic)
+            lines = rendered(top._traffic_screen("orders", seen))
+            assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
+            assert "waypost_traffic_overdue_total{" in (await lab.there.request("/metrics")).text
+            assert (await lab.get("overview"))["services"][0]["traffic"]["overdue"] == 1
+        await until(lambda: len(lab.seen) == 2)
+        counts = [by_version["1"] for *_, by_version in lab.seen]
+        assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]
+
+
+async def test_pinned_calls_are_in_the_figures_but_do_not_reach_rollouts() -> None:
+    async with opened() as lab:
+        async with waypost.connect(lab.address, cache_dir=None) as registry:
+            await registry.split("orders", {"1": 100}, allows_pinning=True)
+            transport = waypost.httpx.AsyncTransport(waypost.Balancer(registry, max_attempts=1))
+            async with httpx.AsyncClient(transport=transport) as client:
+                for headers in ({}, {"waypost-version": "1"}, {"waypost-version": "1"}):
+                    with suppress(httpx.ConnectError):
+                        await client.get("http://orders/", headers=headers)
+        own = lab.traffic.store.own_counts
+        await until(lambda: sum(counts.requests for *_, counts in own()) == 3)
+        assert sum(c.requests for *_, by_version in lab.seen for c in by_version.values()) == 1
 
 
 async def test_counts_from_an_outage_are_dropped() -> None:
     async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
         core = core_of(registry)
         assert core.traffic is not None
-        core.traffic.attempts["orders", "o-1", "1", 9] += 1
+        core.traffic.attempts["orders", "o-1", "1", False, False, 9] += 1
 
         core._client_loop.call(core.traffic.report)
 

@@ -337,6 +337,8 @@ async def test_flood_is_rejected_for_its_identity_only(monkeypatch: pytest.Monke
         [Counts(2**63)],
         [Counts(1, 2)],
         [Counts(1, -1)],
+        [Counts(1, 1, client_errors=1)],
+        [Counts(2, overdue=-1)],
         [Counts(2, 1, {1: 2})],
         [Counts(2, 0, {1: 5, 2: -3})],
         [Counts(1, 0, {64: 1})],

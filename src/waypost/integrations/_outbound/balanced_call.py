@@ -205,8 +205,9 @@ class BalancedCall(ABC, Generic[_R]):
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is None:
-            return service.begin(endpoint)
-        report, started = AttemptReport(service.pool.explain(endpoint)), service.begin(endpoint)
+            return service.begin(endpoint, self.version != "", self.is_timed)
+        report = AttemptReport(service.pool.explain(endpoint))
+        started = service.begin(endpoint, self.version != "", self.is_timed)
         self._report.attempts.append(report)
         self._attempt_reports[started] = report
         return started

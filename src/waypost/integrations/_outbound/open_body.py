@@ -38,6 +38,7 @@ class OpenBody:
         report: AttemptReport | None = None,
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
+        started.service.note_response(started)
         self._route, self._report = route, report
         self._outcome: Outcome | None = outcome
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.

@@ -305,6 +305,7 @@ class GrpcCall(BalancedCall[Any]):
         Yield the channels of instances as long as there is an alternative. The caller connects each
         channel, and takes the next one if that fails. ``closed`` must follow in any case.
         """
+        self.is_timed = self.method.kind == "unary_unary"
         self._opened = started = self.begin(self.first())
         while self.has_others and not self.method.channel.is_closed:
             yield self.method.channel.subs.of(self.route.service, started.endpoint).channel
@@ -321,7 +322,6 @@ class GrpcCall(BalancedCall[Any]):
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
-        self.is_timed = self.method.kind == "unary_unary"
         if (started := self._opened) is None:
             pass
         elif code is None:

@@ -114,6 +114,42 @@ def test_fault_is_found_after_a_long_good_period() -> None:
     assert run.until(1_040).rollout.state == "rolled_back"
 
 
+def quick(calls: int, *, client_errors: int = 0, overdue: int = 0) -> Counts:
+    return Counts(calls, 0, {FAST: calls} if calls else {}, client_errors, overdue)
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "words"),
+    [
+        (quick(8, overdue=2), quick(990), "hangs more often"),
+        (quick(0, overdue=10), quick(990), "hangs more often"),
+        (quick(10, client_errors=10), quick(990, client_errors=99), "more client errors"),
+        (quick(80, overdue=20), quick(800, overdue=200), "passed"),
+        (quick(100, client_errors=50), quick(1_000, client_errors=500), "passed"),
+        (quick(100, client_errors=4), quick(1_000), "passed"),
+    ],
+)
+def test_hangs_and_client_errors_are_compared(new: Counts, old: Counts, words: str) -> None:
+    run = Run(random.Random(0), [("shop", fixed(new, old))])
+
+    assert words in run.until(30 if words != "passed" else 400).rollout.why
+
+
+@pytest.mark.parametrize(
+    ("new", "old"),
+    [
+        (Counts(100, 0, {bucket_of(49 * 10**8): 100}, overdue=9), {bucket_of(45 * 10**8): 100}),
+        (Counts(100, 0, {FAST: 100}, overdue=5), {FAST: 1_000, bucket_of(60 * 10**9): 90}),
+    ],
+    ids=["slow service", "long polls from before a step"],
+)
+def test_usual_long_calls_are_no_hangs(new: Counts, old: dict[int, int]) -> None:
+    counts = Counts(sum(old.values()), 0, old, overdue=50 * (FAST in old))
+    run = Run(random.Random(0), [("shop", fixed(new, counts))])
+
+    assert run.until(400).rollout.state == "completed"
+
+
 def test_single_burst_of_errors_causes_no_rollback() -> None:
     run = run_of(GOOD, 200).until(1)
 

@@ -1,4 +1,4 @@
-"""A sequential test of whether a new version fails more often, or is slower, than the old one.
+"""A sequential test of whether a new version fails or hangs more often, or is slower, than the old.
 
 The test looks at each bad call, which is a failed or a slow one, and checks which version served
 it. If the new version is no worse than allowed, the chance that it served the call follows from
@@ -13,16 +13,21 @@ each other, and one consumer's reports can be checked against those of the other
 
 from collections.abc import Collection, Iterable, Sequence
 from math import exp, log, log1p
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 import msgspec
 
-from waypost._protocol.traffic import REPORT_S, Counts, bucket_of, upper_bound_s
+from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, bucket_of, upper_bound_s
 
 ERROR_FACTOR: Final = 1.25
 """The factor by which the new version's error rate may exceed the old version's."""
 ERROR_RATE_MIN: Final = 0.001
 """An error rate that is added to the old version's, so that a few rare errors never matter."""
+CLIENT_ERROR_RATE_MIN: Final = 0.05
+"""The same for client errors. A stricter version may cause some, but a lost route causes many."""
+_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
+_QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
+"""The highest usual latency at which an overdue call is a fault, and not merely a slow call."""
 SLOW_SHARE: Final = 0.1
 """The share of the old version's calls that count as slow. A higher percentile needs more calls."""
 SLOWER_S_MIN: Final = 0.002
@@ -50,7 +55,8 @@ The calls that one pause or reset affects are not independent, so a proof needs 
 IDENTITIES_MAX: Final = 256
 """The number of identities with their own evidence. Any others share one, which bounds the work."""
 
-Signal = Literal["errors", "latency"]
+Signal = Literal["errors", "overdue", "client_errors", "latency"]
+_SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -85,7 +91,7 @@ class _Consumer:
     """The reports of one identity."""
 
     def __init__(self) -> None:
-        self.evidence: dict[Signal, _Evidence] = {"errors": _Evidence(), "latency": _Evidence()}
+        self.evidence: dict[Signal, _Evidence] = {signal: _Evidence() for signal in _SIGNALS}
         self.new, self.old = Counts(), Counts()
         """The calls that have not been compared yet."""
         self.usual = Counts()
@@ -98,19 +104,25 @@ class _Consumer:
     def compare(self) -> None:
         """Turn the pending calls into evidence, as soon as both versions have some."""
         new, old = self.new, self.old
-        if not (new.requests and old.requests):
+        if not ((new.requests or new.overdue) and old.requests):
             return
         self.new, self.old = Counts(), Counts()
         self.usual.add(old)
         self.compared += new.requests
-        self.evidence["errors"].add(
-            new.errors,
-            old.errors + ERROR_RATE_MIN * old.requests,
-            ERROR_FACTOR * new.requests / old.requests,
+        odds = ERROR_FACTOR * new.requests / old.requests
+        self.evidence["errors"].add(new.errors, old.errors + ERROR_RATE_MIN * old.requests, odds)
+        self.evidence["client_errors"].add(
+            new.client_errors, old.client_errors + CLIENT_ERROR_RATE_MIN * old.requests, odds
         )
+        usual = self.usual.quantile_bucket(1 - SLOW_SHARE) or 0
+        if usual <= _QUICK_BUCKET and (old_begun := _begun(old)):
+            self.evidence["overdue"].add(
+                new.overdue,
+                old.overdue + ERROR_RATE_MIN * old_begun,
+                ERROR_FACTOR * _begun(new) / old_begun,
+            )
         new_count, old_count = _count_above(new, -1), _count_above(old, -1)
         if new_count and old_count:
-            usual = self.usual.quantile_bucket(1 - SLOW_SHARE) or 0
             # One more bucket allows the new version to be 26% slower.
             allowed = max(usual + 1, bucket_of(round((upper_bound_s(usual) + SLOWER_S_MIN) * 1e9)))
             slow_old = max(_count_above(old, usual), SLOW_SHARE * old_count)
@@ -166,13 +178,13 @@ class Comparison:
 
     def finding(self) -> Finding | None:
         """Return the strongest proof that the new version is worse, if there is one."""
-        findings = [found for signal in ("errors", "latency") if (found := self._find(signal))]
+        findings = [found for signal in _SIGNALS if (found := self._find(signal))]
         return min(findings, key=lambda each: each.only_identity is not None, default=None)
 
     @property
     def is_doubtful(self) -> bool:
         """Whether the evidence points to a fault, even if it is not a proof."""
-        return any(self._strength(signal) >= _SUPPORT for signal in ("errors", "latency"))
+        return any(self._strength(signal) >= _SUPPORT for signal in _SIGNALS)
 
     def _find(self, signal: Signal) -> Finding | None:
         own = {name: _mixed(each.evidence[signal].logs) for name, each in self._consumers.items()}
@@ -199,6 +211,11 @@ def _mixed(logs: Sequence[float]) -> float:
 
 def _count_above(counts: Counts, bucket: int) -> int:
     return sum(count for each, count in counts.latency.items() if each > bucket)
+
+
+def _begun(counts: Counts) -> int:
+    """Return the number of attempts that began recently, which excludes long ones that ended."""
+    return counts.requests - _count_above(counts, _OVERDUE_BUCKET) + counts.overdue
 
 
 def total_of(counts: Iterable[Counts]) -> Counts:

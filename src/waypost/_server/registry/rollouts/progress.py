@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
-from waypost._protocol.traffic import REPORT_S, Counts, upper_bound_s
+from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, upper_bound_s
 from waypost._server.registry.rollouts.comparison import Comparison, Finding, total_of
 
 CALLS_MIN: Final = 50
@@ -167,6 +167,18 @@ class Progress:
                 f"Version {version} fails more often than the old version. In this step, "
                 f"{new.errors:,} of its {new.requests:,} calls failed, against {old.errors:,} of "
                 f"{old.requests:,}."
+            )
+        if finding.signal == "client_errors":
+            return (
+                f"Version {version} returns many more client errors, such as 404, than the old "
+                f"version. In this step, it did so for {self._new.client_errors:,} of "
+                f"{new.requests:,} calls, against {self._old.client_errors:,} of {old.requests:,}."
+            )
+        if finding.signal == "overdue":
+            return (
+                f"Version {version} hangs more often than the old version. In this step, "
+                f"{self._new.overdue:,} of its calls had no response after {OVERDUE_S} s, against "
+                f"{self._old.overdue:,}."
             )
         why = f"Version {version} is slower than the old version."
         if new.p90_ms is None or old.p90_ms is None:

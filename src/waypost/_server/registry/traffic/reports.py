@@ -52,7 +52,8 @@ _REQUESTS_MAX: Final = 10**8
 OnCounts = Callable[[str, ServiceName, dict[str, Counts]], None]
 """A callback that receives an identity, a service and the attempts by version.
 
-The counts are uncapped, and must not be changed. The identity is "" for a client without a token.
+The counts are uncapped, exclude pinned calls, and must not be changed. The identity is "" for a
+client without a token.
 """
 
 
@@ -190,12 +191,13 @@ class Traffic:
         for name, rows in report.services.items():
             if not rows:
                 continue
-            by_version: dict[str, Counts] = {}
+            by_version, has_pinned = _by_version(rows), False
             for row in rows:
-                total = by_version.get(row.version) or by_version.setdefault(row.version, Counts())
-                total.add(row.counts)
+                has_pinned |= row.is_pinned
                 size += 1 + len(row.counts.latency) // _BUCKETS_PER_ROW
             self.store.add(reporter, name, rows, by_version, period)
+            if has_pinned:
+                by_version = _by_version([row for row in rows if not row.is_pinned])
             for callback in self.on_counts:
                 callback(reporter.identity, name, by_version)
             size += 2 * len(by_version)
@@ -234,6 +236,13 @@ class Traffic:
             self._closing.cancel()
 
 
+def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
+    totals: dict[str, Counts] = {}
+    for row in rows:
+        (totals.get(row.version) or totals.setdefault(row.version, Counts())).add(row.counts)
+    return totals
+
+
 def validate_report(report: TrafficReport) -> None:
     """Raise ``Invalid`` if a report is too large or its numbers are inconsistent."""
     count = sum(len(rows) or 1 for rows in report.services.values())
@@ -253,7 +262,11 @@ def validate_report(report: TrafficReport) -> None:
             left = counts.requests - counts.errors
             for bucket, attempts in counts.latency.items():
                 left -= attempts if 0 <= bucket < BUCKETS and attempts > 0 else _REQUESTS_MAX + 1
-            if left < 0 or counts.errors < 0 or not 0 < counts.requests <= _REQUESTS_MAX:
+            if (
+                min(left, counts.errors, counts.client_errors, counts.overdue) < 0
+                or counts.errors + counts.client_errors > counts.requests
+                or not 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
+            ):
                 raise Invalid(
                     f"The counts are inconsistent. Report 1 to {_REQUESTS_MAX} requests, which "
                     f"include the errors and the attempts in the buckets 0 to {BUCKETS - 1}.",

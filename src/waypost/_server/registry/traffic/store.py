@@ -328,6 +328,7 @@ class TrafficStore:
                     figures.p99_ms,
                     figures.requests,
                     figures.errors,
+                    figures.overdue,
                     recent.rate,
                     any(slot.is_disputed for slot in slots),
                     any(slot.is_partial for slot in slots),

@@ -16,16 +16,17 @@ _EMPTY: Final = array("f", [0.0] * BUCKETS)
 class Sums:
     """The equivalent of ``Counts`` with fractional numbers, and a fixed size of 450 bytes."""
 
-    __slots__ = ("errors", "latency", "requests")
+    __slots__ = ("errors", "latency", "overdue", "requests")
 
     def __init__(self) -> None:
-        self.requests = self.errors = 0.0
+        self.requests = self.errors = self.overdue = 0.0
         self.latency = _EMPTY[:]
 
     def add_counts(self, counts: Counts, share: float, latency_share: float) -> None:
         """Add a share of a report's attempts, and a share of its histogram."""
         self.requests += counts.requests * share
         self.errors += counts.errors * share
+        self.overdue += counts.overdue * share
         latency = self.latency
         for bucket, count in counts.latency.items():
             latency[bucket] += count * latency_share
@@ -34,6 +35,7 @@ class Sums:
         """Return a copy in which the counts and the histogram are multiplied by the factors."""
         copy = Sums()
         copy.requests, copy.errors = self.requests * factor, self.errors * factor
+        copy.overdue = self.overdue * latency_factor
         copy.latency = array("f", [count * latency_factor for count in self.latency])
         return copy
 
@@ -52,14 +54,15 @@ class Sums:
         return None if bucket is None else rounded(upper_bound_s(bucket) * 1000)
 
     def figures(self, seconds: float) -> TrafficFigures:
-        """Return the figures for a period of the given length. There must be attempts."""
+        """Return the figures for a period of the given length."""
         return TrafficFigures(
             rounded(self.requests / seconds),
-            rounded(self.errors / self.requests),
+            rounded(self.errors / (self.requests or 1)),
             self.quantile_ms(0.5),
             self.quantile_ms(0.99),
             round(self.requests),
             round(self.errors),
+            round(self.overdue),
         )
 
 
@@ -69,11 +72,12 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     if not others:
         return first
     total = Sums()
-    total.requests, total.errors = first.requests, first.errors
+    total.requests, total.errors, total.overdue = first.requests, first.errors, first.overdue
     latency = first.latency.tolist()
     for part in others:
         total.requests += part.requests
         total.errors += part.errors
+        total.overdue += part.overdue
         latency = list(map(add, latency, part.latency))
     total.latency = array("f", latency)
     return total

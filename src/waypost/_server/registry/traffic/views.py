@@ -71,7 +71,7 @@ async def service_traffic(
         [
             VersionTraffic(version, versions.get(version), each)
             for version, each in series.items()
-            if any(each.rate)
+            if any(each.rate) or version in versions
         ],
         instances,
         None if shown_as is None else await consumer_traffic(window, shown_as),
@@ -84,7 +84,8 @@ async def _instance_traffic(window: Window) -> list[InstanceTraffic]:
         return []
     # These sums include whole reports, so scale their rates to add up to that of the service.
     total = sum(sums.requests for slot in window.slots for sums in slot.versions.values())
-    seconds = window.seconds * sum(sums.requests for _, sums in parts) / total
+    whole = sum(sums.requests for _, sums in parts)
+    seconds = window.seconds * (whole / total if whole and total else 1)
     figures = await _figures(window._replace(seconds=seconds), parts)
     return [
         InstanceTraffic(*key, each) async for key, each in cooperatively(figures.items()) if key[0]
@@ -119,7 +120,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
     unlisted = 0
     async for name, version, counts in cooperatively(traffic.store.own_counts()):
-        if not counts.requests or not shows(name):
+        if not (counts.requests or counts.overdue) or not shows(name):
             continue
         if len(samples["requests"]) == EXPORTED_MAX:
             unlisted += 1
@@ -127,6 +128,8 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
         labels = {"service": name, "version": version}
         samples["requests"].append((labels, counts.requests))
         samples["errors"].append((labels, counts.errors))
+        samples["client_errors"].append((labels, counts.client_errors))
+        samples["overdue"].append((labels, counts.overdue))
         samples["latency"] += _histogram(labels, counts)
     async for name in cooperatively(list(traffic.store.services)):
         if traffic.store.is_disputed(name) and shows(name):
@@ -143,6 +146,18 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             "counter",
             "Reported attempts that failed, timed out or were rejected because of overload.",
             samples["errors"],
+        ),
+        Metric(
+            "waypost_traffic_client_errors_total",
+            "counter",
+            "Reported attempts that were answered with a client error, such as 404.",
+            samples["client_errors"],
+        ),
+        Metric(
+            "waypost_traffic_overdue_total",
+            "counter",
+            "Reported attempts that had no response after 5 seconds.",
+            samples["overdue"],
         ),
         Metric(
             "waypost_traffic_latency_seconds",

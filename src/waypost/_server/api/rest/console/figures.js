@@ -22,12 +22,14 @@ export const figureHeadings = (isSortable = false) =>
 export function figureCells(figures) {
   const none = () => h("span.soft", { title: t("no reports", "没有上报") }, "–");
   if (!figures) return [none(), none(), none()];
-  const { rate, error_rate, p99_ms, errors, requests } = figures;
+  const { rate, error_rate, p99_ms, errors, requests, overdue } = figures;
+  const p99 = p99_ms === null ? none() : latencyText(p99_ms);
+  const waited = t(`${overdue} attempts had no response after 5 s`, `${overdue} 次尝试在 5 秒后仍无响应`);
   const title = t(`${errors} of ${requests} attempts`, `${requests} 次尝试中 ${errors} 次失败`);
   return [
     rateText(rate),
     h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)),
-    p99_ms === null ? none() : latencyText(p99_ms),
+    overdue && p99_ms < 5000 ? h("span.warn", { title: waited }, p99, t(" + overdue", " + 未响应")) : p99,
   ];
 }
 
