@@ -268,6 +268,8 @@ RESPONSES = {
     wire.CLUSTER: {wire.MEMBERS},
     wire.CHECKS: {wire.CHECKED},
     wire.BACKUP: {wire.PIECE},
+    wire.AUDIT: {wire.PIECE},
+    wire.SIGHTINGS: {wire.PIECE},
     wire.ACCESS: {wire.ALLOWED},
     wire.CERTIFICATE: {wire.PIECE},
     wire.AGENT_REPORT: {wire.PIECE},
