@@ -256,3 +256,5 @@ class Overview(msgspec.Struct, frozen=True):
 
     The value is None if no matching service has reports.
     """
+    is_traffic_collected: bool = True
+    """False if the node runs with ``--no-traffic``."""

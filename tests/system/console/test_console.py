@@ -159,7 +159,7 @@ def test_lists_are_dense_and_paged_and_only_faults_are_red(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     url = f"http://{waypost_registry.http_address}/"
-    with waypost.connect() as registry, chromium() as page:
+    with waypost.connect() as registry, ExitStack() as stack, chromium() as page:
         for number in range(60):
             registry.register(f"s-{number:02}", port=1)
         registry.register("s-59", id="broken", port=2, checks=[waypost.Check(tcp=":1")])
@@ -181,6 +181,14 @@ def test_lists_are_dense_and_paged_and_only_faults_are_red(
 
         page.goto(f"{url}#/service?service=s-59")
         expect(page.locator("tr", has_text="broken").first).to_contain_text("refused")
+        services = []  # A service is watched only while it is referenced.
+        for number in range(14):
+            consumer = stack.enter_context(waypost.connect())
+            consumer.register(f"c-{number}", port=1)
+            services.append(consumer.service("s-59"))
+        page.goto(f"{url}#/dependencies?service=s-59")
+        expect(page.locator("main")).to_contain_text("the 12 least healthy or busiest of 14")
+        expect(page.locator(".graph .silent .edge")).to_have_count(12)
         page.goto(f"{url}#/history")
         for name, count in (("Older", 1), ("Newer", 0)):
             page.get_by_role("button", name=name).click()

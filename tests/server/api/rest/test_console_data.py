@@ -3,15 +3,18 @@
 import re
 from hashlib import sha256
 from importlib import resources
+from pathlib import Path
 
 import pytest
-from tests.server.api.mounted import Mounted
+from tests.server.api.mounted import Mounted, mounted
 from tests.server.api.rest.world import World, of
 
+from waypost._protocol.commands import PutKey
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.traffic import Counts
 from waypost._protocol.wire import AccessRequest, AgentReport
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost._server.registry.traffic.store import SLOT_S, Reporter
 
@@ -74,6 +77,21 @@ async def test_pages_list_each_service_and_key_once(world: World) -> None:
         assert page["has_more"] == (names != "e")
 
 
+async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> None:
+    token = token_of(bytes(32))
+    async with mounted(NodeConfig(data_dir=str(tmp_path))) as server:
+        allow = AccessRequest("allow", "ann", Grants(keys=("*",)), sha256_of(token))
+        await server.registry.identities.handle(allow)
+        PRINCIPAL.set(principal_of(server.server.node, token))
+        for name in "abcde":
+            await server.registry.keys.put(PutKey(name, b""))
+
+        lines = (await server.request("/api/v1/audit?limit=2&offset=1")).json()["lines"]
+
+        assert [line["did"][0]["key"] for line in lines] == ["d", "c"]
+        await server.request("/api/v1/audit?offset=10001", 400)
+
+
 async def test_only_a_new_version_counts_as_a_deployment(world: World) -> None:
     await world.register("orders", "a", version="1")
     await world.delete(f"{of('orders')}/instances/a", 200)
@@ -115,6 +133,12 @@ async def test_overview_is_sorted_by_traffic(world: World, order: str, expected:
 
     assert [each["service"] for each in overview["services"]] == expected
     assert overview["with_errors"] == 1
+
+
+async def test_overview_shows_that_traffic_is_not_collected(world: World) -> None:
+    assert (await world.get("/api/v1/overview"))["is_traffic_collected"]
+    async with mounted(traffic=False) as server:
+        assert not (await server.request("/api/v1/overview")).json()["is_traffic_collected"]
 
 
 async def test_cluster_report_lists_dead_agents_first(world: World) -> None:

@@ -173,6 +173,7 @@ class Diagnostics:
             failures,
             splits,
             with_errors,
+            self._node.traffic.is_collected,
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:

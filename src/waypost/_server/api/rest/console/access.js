@@ -29,7 +29,7 @@ export async function show({ skipped }, { status }) {
     );
   const line = (each) => [
     time(Date.parse(each.time)),
-    [each.by, h("small", `${each.address} ${each.protocol}`)],
+    [each.by || t("the registry", "注册中心"), h("small", `${each.address} ${each.protocol}`)],
     [each.did.slice(0, 3).map(deed), each.did.length > 3 && `+ ${each.did.length - 3}`],
   ];
   return [

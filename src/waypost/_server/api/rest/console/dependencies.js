@@ -8,6 +8,7 @@ import { card, field, paged, serviceLink, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
 
 const DRAWN_MAX = 48; // With more edges, a reader can no longer follow a single one.
+const SIDE_MAX = 12; // This many neighbors on each side of a service fit on a screen.
 const RANKS = { bad: 0, warn: 1 };
 
 export const title = () => t("Dependencies", "依赖关系");
@@ -18,17 +19,21 @@ export async function show({ service = "" }) {
   const health = new Map(graph.services.map((each) => [each.service, each]));
   const rank = (edge) =>
     Math.min(RANKS[toneOf(health.get(edge.service))] ?? 2, RANKS[errorTone(edge.traffic)] ?? 2);
+  // Only the magnitude of the rate counts, so that the lines keep their places.
+  const magnitude = (edge) => Math.round(Math.log10(edge.traffic?.rate || 1e-9));
+  const inOrder = (edges) => edges.toSorted((a, b) => rank(a) - rank(b) || magnitude(b) - magnitude(a));
   const wanted = service.trim().toLowerCase();
   const touching = (name) => graph.dependencies.filter((each) => [each.consumer, each.service].includes(name));
   const isExact = touching(wanted).length > 0;
   const matching = isExact
     ? touching(wanted)
     : graph.dependencies.filter((each) => each.consumer.includes(wanted) || each.service.includes(wanted));
-  const ranked = matching.toSorted((a, b) => rank(a) - rank(b));
+  const ranked = inOrder(matching);
   const leastHealthy = ranked.filter((each) => rank(each) === rank(ranked[0]));
   const focus = isExact ? wanted : ranked.length > DRAWN_MAX && mostUsed(leastHealthy);
   const around = focus ? touching(focus) : matching;
-  const worst = new Set(around.toSorted((a, b) => rank(a) - rank(b)).slice(0, DRAWN_MAX));
+  const side = (end) => inOrder(around.filter((each) => each[end] === focus)).slice(0, SIDE_MAX);
+  const worst = new Set(focus ? [...side("service"), ...side("consumer")] : around);
   const [listed, pager] = paged(ranked);
   return [
     h("h1", title()),
@@ -90,7 +95,7 @@ function caption(focus, isExact, drawn, around, all) {
     !isExact && t(`${all} dependencies are too many to draw. `, `${all} 条依赖过多，无法全部绘制。`),
     t("Showing the neighbors of ", "当前显示以下服务的上下游："),
     serviceLink(focus),
-    drawn < around && t(` (the ${drawn} least healthy of ${around})`, `（${around} 条中状态最差的 ${drawn} 条）`),
+    drawn < around && t(` (the ${drawn} least healthy or busiest of ${around})`, `（${around} 条中状态最差或最繁忙的 ${drawn} 条）`),
     t(". Select a box to move there.", "。点击方框可切换。"),
   ];
 }

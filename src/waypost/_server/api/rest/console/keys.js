@@ -11,11 +11,10 @@ export const EVERY_MS = 5000;
 export async function show({ prefix, after }) {
   const { keys, has_more } = await get("keys", { prefix, after, limit: PAGE_SIZE });
   const row = (each) => [
-    each.key,
+    [each.key, each.locked_by && h("small", t(`locked by session ${each.locked_by}`, `持锁会话 ${each.locked_by}`))],
     each.value === null
       ? h("small", `${each.bytes} ${t("bytes", "字节")}`)
       : h("pre", each.value.length > 200 ? `${each.value.slice(0, 200)}…` : each.value),
-    each.locked_by,
     may.writeKeys(each.key) && h(
       "div.row",
       each.value !== null && button(t("Edit", "编辑"), () => edit(each)),
@@ -32,7 +31,7 @@ export async function show({ prefix, after }) {
         may.writeKeys() && button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
       ),
       table(
-        [t("Key", "键"), t("Value", "值"), t("Locked by session", "持锁会话"), { text: t("Actions", "操作"), kind: "narrow" }],
+        [t("Key", "键"), t("Value", "值"), { text: t("Actions", "操作"), kind: "narrow" }],
         keys.map(row),
         t("No keys found that you have permission to read.", "没有你有权读取的键。"),
       ),

@@ -104,9 +104,10 @@ const tiles = ({ down, degraded, with_errors, matching }) => [
     ),
 ];
 
-function serviceRow(health, { failures, splits }) {
+function serviceRow(health, { failures, splits, is_traffic_collected }) {
   const { service, pickable, instances, traffic } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
+  const noFigures = is_traffic_collected ? t("no reports", "没有上报") : t("off (--no-traffic)", "已关闭（--no-traffic）");
   const countTone = toneOf({ ...health, traffic: null });
   return [
     [h(`span.dot.${toneOf(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
@@ -116,7 +117,7 @@ function serviceRow(health, { failures, splits }) {
       `${pickable} / ${instances}`,
     ),
     ...figureCells(traffic),
-    traffic ? sparkline(traffic.sparkline) : h("span.soft", t("no reports", "没有上报")),
+    traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
     [own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
 }
