@@ -27,7 +27,7 @@ from waypost._protocol.diagnostics import (
     decode_history,
 )
 from waypost._protocol.json_views import status_json_view
-from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S
+from waypost._protocol.traffic import ERROR_RATE_HIGH
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
@@ -172,7 +172,7 @@ def _cells(figures: TrafficFigures | None) -> list[str | Text]:
     errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
     color = "red" if figures.error_rate >= ERROR_RATE_HIGH else "yellow" if is_disputed else ""
     p99: str | Text = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
-    if figures.overdue and (figures.p99_ms or 0) < OVERDUE_S * 1000:  # The p99 hides these calls.
+    if figures.has_hangs:
         p99 = styled(f"{p99} ({figures.overdue:,} overdue)", "yellow")
     return [_number(figures.rate), styled(errors, color) if figures.requests else "-", p99]
 

@@ -7,6 +7,7 @@ from msgspec.structs import astuple
 
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.routing import Split
+from waypost._protocol.traffic import OVERDUE_S
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
@@ -115,6 +116,11 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
     errors: int
     overdue: int
     """The attempts that had no response after 5 seconds. The other figures omit open attempts."""
+
+    @property
+    def has_hangs(self) -> bool:
+        """Whether attempts are overdue, although the p99 says that calls are quicker."""
+        return self.overdue > 0 and (self.p99_ms or 0) < OVERDUE_S * 1000
 
 
 class TrafficSummary(TrafficFigures, frozen=True, gc=False):

@@ -24,7 +24,7 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.traffic import Counts
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost._server.registry.traffic.store import SLOT_S
 
@@ -161,7 +161,13 @@ async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.Monk
             lines = rendered(top._traffic_screen("orders", seen))
             assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
             assert "waypost_traffic_overdue_total{" in (await lab.there.request("/metrics")).text
-            assert (await lab.get("overview"))["services"][0]["traffic"]["overdue"] == 1
+            await lab.there.register("billing", "b-1")
+            billing = [InstanceCounts("b-1", "", Counts(1))]
+            lab.traffic.report("", TrafficReport("shop", 1, {"billing": billing}))
+            lab.seen.pop()
+            await lab.close_slots()
+            services = (await lab.get("overview"))["services"]
+            assert [each["traffic"]["overdue"] for each in services] == [1, 0]
         await until(lambda: len(lab.seen) == 2)
         counts = [by_version["1"] for *_, by_version in lab.seen]
         assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]

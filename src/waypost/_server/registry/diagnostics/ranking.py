@@ -22,6 +22,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
         service.pickable > 0,
         not has_errors(service, ERROR_RATE_SEVERE),
         not has_errors(service),
+        not (service.traffic and service.traffic.has_hangs),
         not (service.traffic and service.traffic.is_disputed),  # The cap may hide real errors.
         service.pickable / (service.instances or 1),
         "warning" not in service.by_health,
