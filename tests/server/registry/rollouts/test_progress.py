@@ -200,6 +200,13 @@ def test_rollout_waits_without_calls_to_the_old_version() -> None:
     assert "cannot be compared" in run.waiting
 
 
+def test_rollout_waits_while_both_versions_fail_every_call() -> None:
+    run = run_of(Version(errors=1), 200, old=Version(errors=1)).until(500)
+
+    assert (run.rollout.state, run.rollout.step) == ("running", 0)
+    assert "Both versions fail" in run.waiting
+
+
 def test_version_that_loses_its_instances_is_rolled_back() -> None:
     run = run_of(GOOD, 200).until(10)
 

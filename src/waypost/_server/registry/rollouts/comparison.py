@@ -99,7 +99,7 @@ class _Consumer:
         self.calls = 0
         """The number of calls to either version."""
         self.compared = 0
-        """The number of calls to the new version that were compared during the current step."""
+        """The number of successful calls to the new version that were compared in this step."""
 
     def compare(self) -> None:
         """Turn the pending calls into evidence, as soon as both versions have some."""
@@ -108,7 +108,7 @@ class _Consumer:
             return
         self.new, self.old = Counts(), Counts()
         self.usual.add(old)
-        self.compared += new.requests
+        self.compared += new.requests - new.errors
         odds = ERROR_FACTOR * new.requests / old.requests
         self.evidence["errors"].add(new.errors, old.errors + ERROR_RATE_MIN * old.requests, odds)
         self.evidence["client_errors"].add(
@@ -169,7 +169,7 @@ class Comparison:
             self._consumers.pop(identity, None)
 
     def compared(self, *, without: str | None = None) -> int:
-        """Return the number of calls to the new version that were compared in this step."""
+        """Return the number of compared calls that the new version has served in this step."""
         return sum(each.compared for name, each in self._consumers.items() if name != without)
 
     def calls(self, *, without: str | None = None) -> int:

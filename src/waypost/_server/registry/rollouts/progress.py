@@ -15,7 +15,7 @@ from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, upper_bound_s
 from waypost._server.registry.rollouts.comparison import Comparison, Finding, total_of
 
 CALLS_MIN: Final = 50
-"""The number of calls that the new version must serve in each step.
+"""The number of calls that the new version must serve without an error in each step.
 
 A version that fails a fifth of its calls is very unlikely to look good for this many calls.
 """
@@ -153,6 +153,8 @@ class Progress:
             return ""
         if self._new.requests >= CALLS_MIN and not self._old.requests:
             return f"The old version receives no calls, so {version} cannot be compared with it."
+        if compared < CALLS_MIN <= self._new.errors:
+            return f"Both versions fail most calls, so {version} cannot be compared yet."
         if compared < CALLS_MIN:
             return f"Too little traffic: {version} has served {compared} of {CALLS_MIN} calls."
         if self._comparison.is_doubtful:
