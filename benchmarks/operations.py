@@ -30,7 +30,7 @@ SERVICE = {"Service": "s0", "ID": "one", "Port": 1, "Address": "127.1.0.1"}
 CHECK = {"Node": "big", "CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "one"}
 INFO = {"app": "S0", "instanceId": "one", "hostName": "h", "ipAddr": "127.1.0.1", "status": "UP"}
 INFO_REST = {"port": {"$": 80, "@enabled": "true"}, "dataCenterInfo": {"name": "MyOwn"}}
-ROLLOUT = "/api/v1/services/ten/rollout"
+ROLLOUT = "/api/v1/rollouts/ten"
 ITEM = {"service": "s0", "id": "one"}
 
 OVER_HTTP: dict[str, Any] = {
@@ -43,16 +43,16 @@ OVER_HTTP: dict[str, Any] = {
     f"PUT {ONE}/override": {"weight": 3},
     f"PUT {ONE}/maintenance": {"why": "new disk"},
     "GET /api/v1/overrides": None,
-    "PUT /api/v1/services/s0/split": {"shares": {"1": 95, "2": 5}},
-    "GET /api/v1/services/s0/split": None,
+    "PUT /api/v1/splits/s0": {"shares": {"1": 95, "2": 5}},
+    "GET /api/v1/splits/s0": None,
     "GET /api/v1/splits": None,
-    "DELETE /api/v1/services/s0/split": None,
+    "DELETE /api/v1/splits/s0": None,
     f"DELETE {ONE}/maintenance": None,
     f"GET {ONE}/override": None,
     f"DELETE {ONE}/override": None,
     f"PUT {ROLLOUT}": {"version": "2"},
     f"GET {ROLLOUT}": None,
-    **{f"POST {ROLLOUT}/{action}": None for action in ("pause", "resume", "abort")},
+    f"POST {ROLLOUT}": {"action": "abort"},
     "POST /api/v1/keys": {"key": "none", "value": None, "revision": 0},
     f"PUT {ONE}/checks/c": {"kind": "ttl", "ttl": 600},
     f"POST {ONE}/checks/c/report": {"status": "passing"},
@@ -105,7 +105,7 @@ _READS = f"""
     /api/v1/services/ten /api/v1/services/ten?zone=a /api/v1/watch?service=ten&service=other
     /api/v1/status /healthz /readyz /openapi.json / /prometheus/sd?service=ten /console/main.js
     /api/v1/history?limit=2 /api/v1/past/ten /api/v1/consensus /api/v1/graph /api/v1/calls/ten
-    /api/v1/traffic /api/v1/services/ten/traffic /api/v1/releases/ten
+    /api/v1/traffic /api/v1/traffic/ten /api/v1/releases/ten
     /api/v1/cluster /api/v1/identities /api/v1/audit /api/v1/keys?prefix=none /api/v1/session
     /eureka/apps/TEN /eureka/vips/ten /eureka/svips/ten
     {AGENT}/self {AGENT}/members {AGENT}/version {AGENT}/services?node=small

@@ -41,8 +41,8 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 ONE = "/api/v1/services/orders/instances/o-1"
-SPLIT = "/api/v1/services/orders/split"
-ROLLOUT = "/api/v1/services/orders/rollout"
+SPLIT = "/api/v1/splits/orders"
+ROLLOUT = "/api/v1/rollouts/orders"
 HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/services": [Attempt("list", "/api/v1/services")],
     "GET /api/v1/services/{service}": [
@@ -90,24 +90,21 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "PUT {one}/override": [Attempt("change", f"{ONE}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{ONE}/override")],
     "GET /api/v1/splits": [Attempt("list", "/api/v1/splits")],
-    "GET /api/v1/services/{service}/split": [Attempt("see", SPLIT)],
-    "PUT /api/v1/services/{service}/split": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
-    "DELETE /api/v1/services/{service}/split": [Attempt("change", SPLIT)],
-    "GET /api/v1/services/{service}/rollout": [Attempt("see", ROLLOUT)],
-    "PUT /api/v1/services/{service}/rollout": [Attempt("change", ROLLOUT, {"version": "2"})],
-    **{
-        f"POST /api/v1/services/{{service}}/rollout/{action}": [
-            Attempt("change", f"{ROLLOUT}/{action}")
-        ]
-        for action in ("pause", "resume", "abort")
-    },
+    "GET /api/v1/splits/{service}": [Attempt("see", SPLIT)],
+    "PUT /api/v1/splits/{service}": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
+    "DELETE /api/v1/splits/{service}": [Attempt("change", SPLIT)],
+    "GET /api/v1/rollouts/{service}": [Attempt("see", ROLLOUT)],
+    "PUT /api/v1/rollouts/{service}": [Attempt("change", ROLLOUT, {"version": "2"})],
+    "POST /api/v1/rollouts/{service}": [
+        Attempt("change", ROLLOUT, {"action": action}) for action in ("pause", "resume", "abort")
+    ],
     "GET /api/v1/history": [
         Attempt("list", "/api/v1/history"),
         Attempt("see", "/api/v1/history?service=Orders"),
     ],
     "GET /api/v1/past/{service}": [Attempt("see", "/api/v1/past/orders?health=any")],
     "GET /api/v1/traffic": [Attempt("list", "/api/v1/traffic")],
-    "GET /api/v1/services/{service}/traffic": [Attempt("see", "/api/v1/services/orders/traffic")],
+    "GET /api/v1/traffic/{service}": [Attempt("see", "/api/v1/traffic/orders")],
     "GET /api/v1/releases/{service}": [Attempt("see", "/api/v1/releases/orders")],
     "GET /api/v1/calls/{service}": [Attempt("change", "/api/v1/calls/orders")],
     "POST /api/v1/keys": [
@@ -444,7 +441,7 @@ async def test_registered_service_named_consul_needs_a_grant(server: Mounted) ->
 async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> list[str]:
     """What is wrong with the answers to one request."""
     found: list[str] = []
-    if attempt.path.startswith(f"{ROLLOUT}/"):
+    if (method, attempt.path) == ("POST", ROLLOUT):
         await stage.request("ann", "PUT", ROLLOUT, Attempt("change", ROLLOUT, {"version": "2"}))
     url, before = below + attempt.path, stage.state()
     for name in ("pay", "bob"):

@@ -17,8 +17,8 @@ from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost._server.registry.operations import routing
 from waypost.errors import Invalid, Rejected
 
-SPLIT = "/api/v1/services/orders/split"
-ROLLOUT = "/api/v1/services/orders/rollout"
+SPLIT = "/api/v1/splits/orders"
+ROLLOUT = "/api/v1/rollouts/orders"
 SHARES = {"1": 95.0, "2": 5.0}
 GRANTS = {
     "admin": Grants(admin=True),
@@ -61,19 +61,6 @@ async def test_split_is_set_read_listed_and_removed(server: Mounted) -> None:
     assert (await server.request("/api/v1/splits")).json() == {"splits": [split], "has_more": False}
     await server.request(SPLIT, method="DELETE")
     assert (await server.request(SPLIT)).json()["shares"] == {}
-
-
-async def test_service_named_like_a_resource_is_resolved_with_an_encoded_slash(
-    server: Mounted,
-) -> None:
-    await server.register("orders/split", "s-1")
-    await server.registry.routing.set_split("orders", SHARES)
-    await server.registry.routing.set_split("orders/split", {"3": 100})
-
-    assert (await server.request(SPLIT)).json()["shares"] == SHARES
-    assert (await server.request(f"{SPLIT}/split")).json()["shares"] == {"3": 100}
-    resolved = (await server.request("/api/v1/services/orders%2Fsplit")).json()
-    assert (resolved["service"], resolved["instances"][0]["id"]) == ("orders/split", "s-1")
 
 
 async def test_long_list_is_marked_as_incomplete(
@@ -241,7 +228,7 @@ async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> Non
 async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: Mounted) -> None:
     await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
 
-    await server.request(f"{ROLLOUT}/resume", method="POST")
+    await server.request(ROLLOUT, method="POST", json={"action": "resume"})
 
     rollout = server.server.node.catalog.routing_rules["orders"].rollout
     assert rollout is not None

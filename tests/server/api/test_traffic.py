@@ -79,7 +79,7 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("WAYPOST_SERVICE", "shop")
     async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
         assert (await lab.get("overview"))["services"][0]["traffic"] is None
-        assert (await lab.get("services/orders/traffic"))["current"] is None
+        assert (await lab.get("traffic/orders"))["current"] is None
         await make_calls(registry, 15, 5)
         core = core_of(registry)
         assert core.traffic is not None
@@ -88,7 +88,7 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
         await lab.close_slots()
 
         overview, graph = await lab.get("overview"), await lab.get("graph")
-        service = await lab.get("services/orders/traffic")
+        service = await lab.get("traffic/orders")
         for figures in (
             (await lab.get("traffic"))["services"]["orders"],
             overview["services"][0]["traffic"],
@@ -157,7 +157,7 @@ async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.Monk
         ):
             await until(lambda: lab.seen)
             await lab.close_slots()
-            seen = msgspec.convert(await lab.get("services/orders/traffic"), ServiceTraffic)
+            seen = msgspec.convert(await lab.get("traffic/orders"), ServiceTraffic)
             lines = rendered(top._traffic_screen("orders", seen))
             assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
             assert "waypost_traffic_overdue_total{" in (await lab.there.request("/metrics")).text
@@ -260,7 +260,7 @@ async def test_reporting_and_reading_follow_the_grants() -> None:
         await lab.close_slots()
 
         async def consumers(name: str) -> list[str] | None:
-            rows = (await lab.get("services/orders/traffic", 200, tokens[name]))["consumers"]
+            rows = (await lab.get("traffic/orders", 200, tokens[name]))["consumers"]
             return rows and [row["consumer"] for row in rows]
 
         assert [await consumers(name) for name in ("ann", "oncall", "shop")] == [
@@ -268,7 +268,7 @@ async def test_reporting_and_reading_follow_the_grants() -> None:
             ["?"],
             None,
         ]
-        await lab.get("services/orders/traffic", 403, tokens["other"])
+        await lab.get("traffic/orders", 403, tokens["other"])
         assert not (await lab.get("traffic", 200, tokens["other"]))["services"]
         headers = {"authorization": f"Bearer {tokens['other']}"}
         assert "orders" not in (await lab.there.request("/metrics", headers=headers)).text

@@ -27,7 +27,7 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
     async def roll_out(version: str, numbers: range, service: Service) -> list[Registration]:
         added = [await shop.add("orders", number, service, version) for number in numbers]
         plan = {"version": version, "steps": [5, 25, 50, 100], "hold_ms": round(seconds * 170)}
-        (await http.put("services/orders/rollout", json=plan)).raise_for_status()
+        (await http.put("rollouts/orders", json=plan)).raise_for_status()
         return added
 
     for number in range(70):
@@ -35,7 +35,7 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
         (await http.post("keys", json=body)).raise_for_status()
     await asyncio.sleep(seconds * 0.2)
     faulty = await roll_out("2.15", range(5, 7), SHOP["orders"]._replace(error_rate=0.2))
-    while (await http.get("services/orders/rollout")).json()["state"] == "running":
+    while (await http.get("rollouts/orders")).json()["state"] == "running":
         await asyncio.sleep(1)
     await asyncio.sleep(seconds * 0.1)
     for instance in faulty:

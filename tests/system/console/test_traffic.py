@@ -28,7 +28,7 @@ def act(page: Page, name: str, fields: dict[str, str] | None = None) -> None:
 
 def wait_for_refresh(page: Page) -> None:
     for _ in range(2):  # The second request shows that the first response has been rendered.
-        page.wait_for_event("request", lambda request: request.url.endswith("/traffic"))
+        page.wait_for_event("request", lambda request: "/traffic/" in request.url)
 
 
 def operate_split_and_rollout(page: Page) -> None:

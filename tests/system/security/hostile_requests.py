@@ -121,11 +121,11 @@ _REST = {
     ),
     f"DELETE {_ONE}/checks/{{check}}": _PLAIN,
     f"POST {_ONE}/checks/{{check}}/report": _bodies({"status": "critical", "output": HUGE}),
-    "PUT /api/v1/services/{service}/split": _bodies(
+    "PUT /api/v1/splits/{service}": _bodies(
         {"shares": {HUGE: 100}}, {"shares": {"1": 1e308, "2": -1e308}}, {"shares": {"": 100}}
     ),
-    "GET /api/v1/services/{service}/split": _PLAIN,
-    "DELETE /api/v1/services/{service}/split": _PLAIN,
+    "GET /api/v1/splits/{service}": _PLAIN,
+    "DELETE /api/v1/splits/{service}": _PLAIN,
     "GET /api/v1/splits": _PLAIN,
     "POST /api/v1/batch": _bodies(
         {"items": [{"op": "register", "service": "odd", "id": ID, **_INSTANCE}] * 100},
@@ -134,12 +134,9 @@ _REST = {
     "POST /api/v1/keys": _bodies({"key": f"odd/{TEXT}", "value": HUGE, "revision": 0}),
     "GET /api/v1/services/{service}": _queries(_MANY_TAGS, "health=any", service="orders"),
     "GET /api/v1/watch": _queries("since=1", f"since={HIGHEST}&service=orders"),
-    "PUT /api/v1/services/{service}/rollout": _bodies({"version": TEXT, "steps": [5e-324]}),
-    "GET /api/v1/services/{service}/rollout": _PLAIN,
-    **{
-        f"POST /api/v1/services/{{service}}/rollout/{action}": _PLAIN
-        for action in ("pause", "resume", "abort")
-    },
+    "PUT /api/v1/rollouts/{service}": _bodies({"version": TEXT, "steps": [5e-324]}),
+    "GET /api/v1/rollouts/{service}": _PLAIN,
+    "POST /api/v1/rollouts/{service}": _bodies({"action": "pause"}, {"action": "abort"}),
     "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),
     **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
@@ -149,7 +146,7 @@ _REST = {
         *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status", "overrides")),
         *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
         *("GET /api/v1/cluster", "GET /api/v1/releases/{service}"),
-        *(f"GET /api/v1/{path}" for path in ("traffic", "services/{service}/traffic")),
+        *(f"GET /api/v1/{path}" for path in ("traffic", "traffic/{service}")),
         *(f"GET /{path}" for path in ("healthz", "readyz", "metrics", "openapi.json", "")),
         of=_PLAIN,
     ),

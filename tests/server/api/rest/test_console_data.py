@@ -97,7 +97,7 @@ async def test_only_a_new_version_counts_as_a_deployment(world: World) -> None:
     await world.delete(f"{of('orders')}/instances/a", 200)
     for name, version in (("a", "1"), ("b", "1"), ("a", "2"), ("b", "2"), ("b", "1"), ("c", "")):
         await world.register("orders", name, version=version)
-    await world.put(f"{of('orders')}/split", {"shares": {"2": 100}}, 200)
+    await world.put("/api/v1/splits/orders", {"shares": {"2": 100}}, 200)
 
     releases = await world.get("/api/v1/releases/orders")
 

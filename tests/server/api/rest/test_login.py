@@ -175,7 +175,7 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
 
     for path in ("consensus", "graph", "calls/orders", "identities", "audit", "history", "keys"):
         assert "hunter2" not in (await server.request(f"/api/v1/{path}", headers=session)).text
-    for path in ("cluster", "traffic", "splits", "services/orders/traffic"):
+    for path in ("cluster", "traffic", "splits", "traffic/orders"):
         await server.request(f"/api/v1/{path}", headers=session)
     await server.request(f"{ONE}/checks", headers=session)
     assert (await server.request("/api/v1/overview", headers=session)).json()["members"]
@@ -188,11 +188,11 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
     await server.request(ONE, 403, method="DELETE", headers=session)
     await server.request(f"{ONE}/maintenance", 403, method="PUT", headers=session)
     await server.request("/api/v1/keys", 403, method="POST", json=key, headers=session)
-    for path, body in (("split", {"shares": {"1": 100}}), ("rollout", {"version": "2"})):
-        url = f"/api/v1/services/orders/{path}"
+    for path, body in (("splits", {"shares": {"1": 100}}), ("rollouts", {"version": "2"})):
+        url = f"/api/v1/{path}/orders"
         await server.request(url, 403, method="PUT", json=body, headers=session)
     await server.request(
-        "/api/v1/services/orders/rollout/abort", 403, method="POST", headers=session
+        "/api/v1/rollouts/orders", 403, method="POST", json={"action": "abort"}, headers=session
     )
     for operation in ("upgrade", "transfer"):
         with pytest.raises(Denied):

@@ -43,7 +43,7 @@ SCHEMA = (
     .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
     .exclude(path="/api/v1/keys", method="POST")
     # A schema cannot require that shares add up to 100, or that steps increase.
-    .exclude(path_regex="/(split|rollout)$", method="PUT")
+    .exclude(path_regex="/(splits|rollouts)/", method="PUT")
 )
 SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
 

@@ -41,14 +41,6 @@ _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 """The route pattern for a service name, which may have a ``namespace/`` prefix."""
-_SUFFIXES: Final = tuple(
-    {
-        each.path.removeprefix(_RESOLVE)
-        for each in OPERATIONS
-        if each.path.rpartition("/")[0] == _RESOLVE
-    }
-)
-"""The resources of a service, such as ``/split``, which take precedence over a namespaced name."""
 _SPARE: Final = 64
 """The number of extra cache entries, in addition to one entry per service.
 
@@ -75,7 +67,6 @@ class RestApi(HttpApi[Operation]):
     def __init__(self, registry: NodeRegistry, reads: ReadView) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
-        others.sort(key=lambda operation: operation.path == _RESOLVE)  # See ``_SUFFIXES``.
         router = Router([*with_heads(others), *streams], {"service": _SERVICE})
         super().__init__(router, reads)
         self.registry = registry
@@ -113,7 +104,7 @@ class RestApi(HttpApi[Operation]):
         """
         path, query = request.path, request.query_string
         is_plain = request.method == "GET" and query in (b"", _LINEARIZABLE)
-        if not is_plain or not path.startswith(_SERVICES_PREFIX) or path.endswith(_SUFFIXES):
+        if not is_plain or not path.startswith(_SERVICES_PREFIX):
             return None
         started = time.perf_counter()
         name = path[len(_SERVICES_PREFIX) :]
@@ -131,15 +122,6 @@ class RestApi(HttpApi[Operation]):
         response = self._resolve_response(service, request)
         self.metrics.observe(_RESOLVE, "GET", response.status_code, time.perf_counter() - started)
         return response
-
-    def path_of(self, request: Request) -> str:
-        """Return the path to route, so that ``team-a%2Fsplit`` names a service and not a split."""
-        path = request.path
-        if path.endswith(_SUFFIXES) and path.startswith(_SERVICES_PREFIX):
-            head, _, last = path.rpartition("/")
-            if request.head.raw_path.lower().endswith(f"%2f{last}".encode()):
-                return f"{head}/{last.upper()}"  # Names are case-insensitive, but routes are not.
-        return path
 
     def observe(
         self, resource: PathRoutes[Operation] | None, method: str, status: int, started_s: float

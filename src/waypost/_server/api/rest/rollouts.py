@@ -1,6 +1,6 @@
 """Handlers for the rollout of a service."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -19,6 +19,12 @@ class RolloutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hold_ms: Annotated[int, msgspec.Meta(ge=0, le=HOLD_MS_MAX)] = HOLD_MS_DEFAULT
 
 
+class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An action on a rollout that has already started."""
+
+    action: Literal["pause", "resume", "abort"]
+
+
 async def get_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
     return await _respond(call, RolloutRequest(call.service, "status"))
 
@@ -29,16 +35,8 @@ async def start_rollout(call: Call, body: RolloutBody) -> Response:
     )
 
 
-async def pause_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
-    return await _respond(call, RolloutRequest(call.service, "pause"))
-
-
-async def resume_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
-    return await _respond(call, RolloutRequest(call.service, "resume"))
-
-
-async def abort_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
-    return await _respond(call, RolloutRequest(call.service, "abort"))
+async def control_rollout(call: Call, body: ActionBody) -> Response:
+    return await _respond(call, RolloutRequest(call.service, body.action))
 
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:

@@ -48,9 +48,9 @@ from waypost._server.registry.diagnostics.releases import Releases
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
-_SPLIT: Final = f"{SERVICES_PATH}/{{service}}/split"
+_SPLIT: Final = "/api/v1/splits/{service}"
 _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
-_ROLLOUT: Final = f"{SERVICES_PATH}/{{service}}/rollout"
+_ROLLOUT: Final = "/api/v1/rollouts/{service}"
 _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
@@ -167,7 +167,7 @@ _CONSOLE_OPERATIONS: Final = (
     _read("/api/v1/graph", console.graph, "Get the service dependency graph", Graph),
     _read("/api/v1/traffic", console.traffic, "Get the current traffic of services", TrafficList),
     _read(
-        "/api/v1/services/{service}/traffic",
+        "/api/v1/traffic/{service}",
         console.service_traffic,
         "Get the traffic of a service during the last hour",
         ServiceTraffic,
@@ -277,19 +277,13 @@ _ROLLOUT_OPERATIONS: Final = (
         body=rollouts.RolloutBody,
         responses={200: RolloutStatus},
     ),
-    *(
-        Operation(
-            method="POST",
-            path=f"{_ROLLOUT}/{action}",
-            handler=handler,
-            summary=f"{action.capitalize()} a rollout",
-            responses={200: RolloutStatus},
-        )
-        for action, handler in (
-            ("pause", rollouts.pause_rollout),
-            ("resume", rollouts.resume_rollout),
-            ("abort", rollouts.abort_rollout),
-        )
+    Operation(
+        method="POST",
+        path=_ROLLOUT,
+        handler=rollouts.control_rollout,
+        summary="Pause, resume or abort a rollout",
+        body=rollouts.ActionBody,
+        responses={200: RolloutStatus},
     ),
 )
 OPERATIONS: Final = (

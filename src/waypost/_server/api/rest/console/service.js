@@ -27,9 +27,9 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
         instances: [],
         error,
       })),
-    get(`services/${path}/traffic`),
+    get(`traffic/${path}`),
     get(`releases/${path}`),
-    get(`services/${path}/split`),
+    get(`splits/${path}`),
     pageOfChanges({ service, before }),
     !at && spillOverCard(service),
   ]);

@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
 import { durationText, t } from "./words.js";
 
-const pathOf = (service, part) => `api/v1/services/${inPath(service)}/${part}`;
+const pathOf = (service, collection) => `api/v1/${collection}/${inPath(service)}`;
 export const isActive = (rollout) => ["running", "paused"].includes(rollout?.state);
 export const versionText = (version) => version || t("(no version)", "（无版本）");
 const shareText = (percent) => `${Number(percent.toFixed(2))}%`;
@@ -68,7 +68,7 @@ function edit({ service, shares, allows_pinning }, versions) {
     );
   const save = (form) => {
     const entered = named.map(({ name }, at) => [name, Number(form[`share-${at}`])]);
-    return send("PUT", pathOf(service, "split"), {
+    return send("PUT", pathOf(service, "splits"), {
       shares: Object.fromEntries(entered.filter(([, share]) => share > 0)),
       allows_pinning: Boolean(form.pinning),
     });
@@ -98,7 +98,7 @@ const remove = ({ service }) =>
       "Calls will go to the instances of all versions, including a version that has no share now.",
       "调用将发往所有版本的实例，包括目前没有份额的版本。",
     ),
-    () => send("DELETE", pathOf(service, "split")),
+    () => send("DELETE", pathOf(service, "splits")),
   );
 
 function start({ service }, versions) {
@@ -112,7 +112,7 @@ function start({ service }, versions) {
       "该版本的份额会逐步增加。如果它比旧版本错误更多或更慢，注册中心会自动回滚。",
     ),
     (form) =>
-      send("PUT", pathOf(service, "rollout"), {
+      send("PUT", pathOf(service, "rollouts"), {
         version: form.version.trim(),
         steps: form.steps.split(",").map(Number),
         hold_ms: Math.round(form.hold * 1000),
@@ -129,7 +129,7 @@ export async function rolloutCard({ service, rollout }) {
   // The live status needs a quorum. Without one, the stored rollout still has the state and the step.
   const live =
     isActive(rollout) &&
-    (await get(`services/${inPath(service)}/rollout`, {}, 1500).catch((error) => ({
+    (await get(`rollouts/${inPath(service)}`, {}, 1500).catch((error) => ({
       waiting: `${t("The live status is unavailable.", "无法获取实时状态。")} ${error.message}`,
     })));
   const status = { ...rollout, ...live };
@@ -181,7 +181,7 @@ function controls(service, { state, version, disputed_by }) {
   if (!may.operate(service) || !isActive({ state })) return null;
   const action = (name, label, effect) =>
     button(label, () =>
-      confirm(label, `${service} ${version}`, effect, () => send("POST", pathOf(service, `rollout/${name}`))),
+      confirm(label, `${service} ${version}`, effect, () => send("POST", pathOf(service, "rollouts"), { action: name })),
     );
   const resumes = disputed_by
     ? t(`The rollout continues, and ignores the reports of ${disputed_by}.`, `发布将继续，并忽略 ${disputed_by} 的上报。`)
