@@ -77,7 +77,8 @@ class Routing:
         """All instances. The group is used only while no split applies."""
         self.groups: dict[str, Group] = {}
         """The instances of each healthy version, if there is a rule."""
-        self._next_groups = self.groups
+        self._next_groups: dict[str, Group] = self.groups
+        """The groups that the next ``share_out`` publishes."""
         self.versions: Versions | None = None
         """The split, or None if there is no rule or no version with a share is healthy."""
         self.serving: tuple[Endpoint, ...] = ()
