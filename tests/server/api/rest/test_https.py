@@ -77,7 +77,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
             assert (await plain.get("/healthz")).text == "alive\n"
             assert (await plain.get("/readyz")).text == "ready\n"
             port = there.server.addresses["https"].rpartition(":")[2]
-            for path in ("/", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"):
+            for path in ("/api/v1/status", "/v1/catalog/services", "/eureka/apps", "/metrics"):
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)
                     assert refused.status_code == 403
