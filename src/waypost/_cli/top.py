@@ -82,8 +82,8 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
         else styled("Accepting writes", "green")
     )
     counts = f"{now.matching} services, {now.down} down, {now.degraded} degraded"
-    if now.with_errors is not None:
-        counts += f", {now.with_errors} with errors"
+    if now.with_bad_calls is not None:
+        counts += f", {now.with_bad_calls} with bad calls"
     head = f"{output.time_text(status.wall_ms)}  {status.engine}"
     if now.quorum:
         head += f", quorum {now.quorum} of {len(status.members)}"

@@ -257,8 +257,8 @@ class Overview(msgspec.Struct, frozen=True):
     """One unhealthy instance of each listed service that has any."""
     splits: dict[str, Split] = {}
     """The split of each listed service that has one."""
-    with_errors: int | None = None
-    """The number of matching services that fail at least 1% of their reported attempts.
+    with_bad_calls: int | None = None
+    """The number of matching services that fail 1% of their attempts, hang or are disputed.
 
     The value is None if no matching service has reports.
     """

@@ -163,6 +163,7 @@ def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page
         page.reload()  # Otherwise, the previous view could satisfy the expectation.
         expect(page.locator("main h1")).to_be_visible()
     assert refused == []
+    expect(page.locator("header nav")).to_contain_text("Load balancingTokens and audit")  # No keys.
 
 
 def test_page_on_another_port_can_neither_use_a_session_nor_log_in(

@@ -4,12 +4,14 @@ import asyncio
 import re
 from contextlib import AsyncExitStack
 
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
+import waypost
 from tests.system.console.browser import chromium, faults_of
 from tests.system.console.shop import Service, Shop
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost.testing._registry import TemporaryRegistry
 
 SERVICES = {
     "web": Service(1, 1, {"orders": 40, "broken": 5}),
@@ -106,3 +108,60 @@ def test_a_rollout_is_operated_and_its_traffic_is_shown() -> None:
             await asyncio.to_thread(browse, f"http://{node.server.http_address}/")
 
     asyncio.run(run())
+
+
+def test_hanging_or_disputed_service_does_not_look_healthy(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    url = f"http://{waypost_registry.http_address}/"
+    fine = {"rate": 9, "requests": 270, "errors": 0, "error_rate": 0, "p50_ms": 1, "p99_ms": 2}
+    figures: dict[str, object] = {}
+
+    def add_figures(route: Route) -> None:
+        body = route.fetch().json()
+        for service in body.get("services", []):
+            service["traffic"] = figures
+        instance = {"id": "o-1", "version": "", "current": figures}
+        route.fulfill(json=body | {"current": figures, "instances": [instance]})
+
+    with waypost.connect() as registry, chromium() as page:
+        registry.register("orders", id="o-1", port=1)
+        _watched = registry.service("orders")
+        page.route(re.compile(r"/v1/(overview\?limit=50|graph|traffic/)"), add_figures)
+        for fault, tone, text in (
+            ({"overdue": 1}, "warn", "1 overdue"),
+            ({"overdue": 7, "requests": 0, "p50_ms": None, "p99_ms": None}, "bad", "7 overdue"),
+            ({"is_disputed": True}, "warn", "disputed"),
+        ):
+            figures |= fine | {"overdue": 0, "is_disputed": False, "sparkline": []} | fault
+            page.goto(f"{url}#/overview")
+            expect(page.locator(".services .dot")).to_have_class(f"dot {tone}")
+            page.goto(f"{url}#/dependencies")
+            expect(page.locator(f".graph a.{tone}")).to_contain_text(text)
+            for view in ("service?service=orders", "instance?service=orders&id=o-1"):
+                page.goto(f"{url}#/{view}")
+                expect(page.locator(f".tile:has(.{tone})")).to_contain_text(text)
+                expect(page.locator(".tile .good")).to_have_count(0)
+        page.unroute_all(behavior="wait")
+
+
+def test_service_page_handles_odd_names_and_versions_and_says_when_it_is_stale(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    url, markup = f"http://{waypost_registry.http_address}/", '"><img src=x>'
+    with waypost.connect() as registry, chromium() as page:
+        for port, version in enumerate(("", "__proto__", markup), 1):
+            registry.register("orders", port=port, version=version)
+        page.goto(f"{url}#/service?service=other/../orders")
+        expect(page.locator("main")).to_contain_text("cannot open this service")
+
+        page.goto(f"{url}#/service?service=orders")
+        act(page, "Set split", {"(no version)": "10", "__proto__": "20", "img src": "70"})
+        expect(page.locator("section.split tr", has_text=markup)).to_contain_text("70%")
+        expect(page.locator("section.split tr", has_text="no version")).to_contain_text("10%")
+        expect(page.locator("img")).to_have_count(0)
+
+        page.route("**/releases/**", lambda route: route.fulfill(body="truncated"))
+        expect(page.locator("#alarm")).to_contain_text("This page is out of date")
+        page.unroute_all(behavior="wait")
+        expect(page.locator("#alarm")).to_be_empty()

@@ -109,21 +109,22 @@ async def test_only_a_new_version_counts_as_a_deployment(world: World) -> None:
 @pytest.mark.parametrize(
     ("order", "expected"),
     [
-        ("health", ["down", "failing", "busy", "slow", "quiet"]),
-        ("rate", ["busy", "failing", "slow", "down", "quiet"]),
-        ("errors", ["failing", "busy", "slow", "down", "quiet"]),
-        ("p99", ["slow", "busy", "failing", "down", "quiet"]),
+        ("health", ["down", "hung", "failing", "busy", "slow", "quiet"]),
+        ("rate", ["busy", "failing", "slow", "hung", "down", "quiet"]),
+        ("errors", ["failing", "busy", "hung", "slow", "down", "quiet"]),
+        ("p99", ["slow", "busy", "failing", "down", "hung", "quiet"]),
     ],
 )
 async def test_overview_is_sorted_by_traffic(world: World, order: str, expected: list[str]) -> None:
     for name in sorted(expected):
         await world.register(name, "1", health="critical" if name == "down" else "passing")
-    assert (await world.get("/api/v1/overview"))["with_errors"] is None
+    assert (await world.get("/api/v1/overview"))["with_bad_calls"] is None
     store = world.node.traffic.store
     for name, counts in (
         ("busy", Counts(900, 0, {20: 900})),
         ("failing", Counts(100, 2, {10: 98})),
         ("slow", Counts(10, 0, {40: 10})),
+        ("hung", Counts(overdue=3)),
     ):
         period = (store.end * SLOT_S, (store.end + 1) * SLOT_S)
         store.add(Reporter("", "web", is_own=True), name, [], {"": counts}, period)
@@ -132,7 +133,7 @@ async def test_overview_is_sorted_by_traffic(world: World, order: str, expected:
     overview = await world.get(f"/api/v1/overview?order={order}")
 
     assert [each["service"] for each in overview["services"]] == expected
-    assert overview["with_errors"] == 1
+    assert overview["with_bad_calls"] == 2
 
 
 async def test_overview_shows_that_traffic_is_not_collected(world: World) -> None:

@@ -139,7 +139,8 @@ def _login_refusal(registry: NodeRegistry, request: Request) -> str:
     if request.client.is_exposed or _is_from_plain_page(request):
         return (
             "Logging in from another machine requires HTTPS. Use the node's HTTPS port. If a "
-            "proxy provides HTTPS, start the node with --proxy-from."
+            "proxy provides HTTPS, let it set X-Forwarded-Proto, and start the node with "
+            "--proxy-from."
         )
     if CONSOLE_HEADER not in request.headers:
         return (

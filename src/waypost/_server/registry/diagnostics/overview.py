@@ -34,7 +34,7 @@ from waypost._server.registry.diagnostics.node_reports import (
     NodeReport,
     gather_reports,
 )
-from waypost._server.registry.diagnostics.ranking import ORDERS, has_errors
+from waypost._server.registry.diagnostics.ranking import ORDERS, has_bad_calls
 from waypost._server.registry.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.traffic.store import SLOT_S, SLOTS
@@ -161,7 +161,7 @@ class Diagnostics:
             if (rule := routing(each.service))
         }
         is_reported = any(each.traffic for each in services)
-        with_errors = sum(map(has_errors, services)) if is_reported else None
+        with_bad_calls = sum(map(has_bad_calls, services)) if is_reported else None
         return Overview(
             status,
             members,
@@ -172,7 +172,7 @@ class Diagnostics:
             listed,
             failures,
             splits,
-            with_errors,
+            with_bad_calls,
             self._node.traffic.is_collected,
         )
 

@@ -7,12 +7,24 @@ from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.traffic import ERROR_RATE_HIGH
 
 ERROR_RATE_SEVERE: Final = 0.05
-"""The error rate from which users notice failures, and the console shows a service in red."""
+"""The share of failed or overdue attempts from which the console shows a service in red."""
 
 
-def has_errors(service: ServiceHealth, limit: float = ERROR_RATE_HIGH) -> bool:
-    """Return True if the consumers of a service report a high error rate."""
-    return service.traffic is not None and service.traffic.error_rate >= limit
+def has_bad_calls(service: ServiceHealth) -> bool:
+    """Return True if the calls to a service often fail, or hang, or if its figures are disputed."""
+    traffic = service.traffic
+    return traffic is not None and (
+        # The cap on a disputed report may hide real errors.
+        traffic.error_rate >= ERROR_RATE_HIGH or traffic.has_hangs or traffic.is_disputed
+    )
+
+
+def _is_severe(service: ServiceHealth) -> bool:
+    traffic = service.traffic
+    return traffic is not None and (
+        traffic.error_rate >= ERROR_RATE_SEVERE
+        or (traffic.has_hangs and traffic.overdue >= ERROR_RATE_SEVERE * traffic.requests)
+    )
 
 
 def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
@@ -20,10 +32,8 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     # have no influence, because the lines would keep changing places.
     return (
         service.pickable > 0,
-        not has_errors(service, ERROR_RATE_SEVERE),
-        not has_errors(service),
-        not (service.traffic and service.traffic.has_hangs),
-        not (service.traffic and service.traffic.is_disputed),  # The cap may hide real errors.
+        not _is_severe(service),
+        not has_bad_calls(service),
         service.pickable / (service.instances or 1),
         "warning" not in service.by_health,
         service.traffic is None,

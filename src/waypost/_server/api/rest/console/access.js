@@ -61,7 +61,7 @@ export async function show({ skipped }, { status }) {
     card(
       t("Recent authenticated writes", "最近凭令牌进行的写入"),
       table(
-        [t("Time", "时间"), t("Actor", "操作者"), t("Action", "操作")],
+        [{ text: t("Time", "时间"), kind: "narrow" }, { text: t("Actor", "操作者"), kind: "subject" }, t("Action", "操作")],
         lines.slice(0, PAGE_SIZE).map(line),
         t("This node has recorded no authenticated writes in the last 24 hours.", "最近一天内此节点没有记录。"),
       ),

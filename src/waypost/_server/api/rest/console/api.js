@@ -1,5 +1,7 @@
 // API requests and URL routing. All paths are relative, so the console works behind a path-prefix proxy.
 
+import { t } from "./words.js";
+
 /** The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date. */
 export const session = { isDemo: false, name: "", grants: null };
 
@@ -42,7 +44,22 @@ function query(parameters) {
 
 export const get = (path, parameters = {}, timeoutMs = 15000) =>
   send("GET", `api/v1/${path}${query(parameters)}`, null, timeoutMs);
-export const inPath = (service) => service.split("/").map(encodeURIComponent).join("/");
+
+/** Returns a service's name as a part of a URL path. */
+export function inPath(service) {
+  if (!service) throw new Error(t("This address names no service.", "此地址没有指定服务。"));
+  const segments = service.split("/");
+  // Browsers and proxies resolve these segments even if they are escaped, which would select another service.
+  if (segments.some((each) => [".", ".."].includes(each)))
+    throw new Error(
+      t(
+        'The console cannot open this service, because a part of its name is "." or "..". Use the command line.',
+        "该服务名称中有一段为“.”或“..”，控制台无法打开。请使用命令行。",
+      ),
+    );
+  return segments.map(encodeURIComponent).join("/");
+}
+
 export const link = (view, parameters = {}) => `#/${view}${query(parameters)}`;
 
 /** Returns the current view and its parameters. They are kept in the URL, so they survive a reload. */

@@ -54,6 +54,8 @@ export async function show(place) {
   ];
 }
 
+const samplingText = (factor) => t("normal", "正常") + (factor === 1 ? "" : ` × ${factor.toFixed(2)}`);
+
 function explanation({ consumer, service, time_ms, choice: made }) {
   const expected = (each) => msText(each.slowness * made.usual_ms);
   const slowest = Math.max(...made.candidates.map((each) => each.slowness));
@@ -72,9 +74,7 @@ function explanation({ consumer, service, time_ms, choice: made }) {
       h("div.bar", h("span.leader", { style: `width: ${(100 * each.slowness) / slowest}%` })),
     ],
     each.in_flight,
-    each.share * each.load_weight === 1
-      ? t("normal", "正常")
-      : t("normal × ", "正常 × ") + (each.share * each.load_weight).toFixed(2),
+    each.share > 0 && samplingText(each.share * each.load_weight),
   ];
   const drawn = (each) =>
     tile(each.id + t(" expected latency", " 预计耗时"), expected(each), [

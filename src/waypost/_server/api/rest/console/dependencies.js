@@ -2,7 +2,17 @@
 
 import { get, link } from "./api.js";
 import { h } from "./dom.js";
-import { errorTone, figureCells, figureHeadings, latencyText, percentText, rateText } from "./figures.js";
+import {
+  errorTone,
+  figureCells,
+  figureHeadings,
+  hangTone,
+  latencyText,
+  overdueText,
+  percentText,
+  rateText,
+  trafficTone,
+} from "./figures.js";
 import { drawGraph } from "./graph.js";
 import { card, field, paged, serviceLink, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
@@ -18,7 +28,7 @@ export async function show({ service = "" }) {
   const graph = await get("graph");
   const health = new Map(graph.services.map((each) => [each.service, each]));
   const rank = (edge) =>
-    Math.min(RANKS[toneOf(health.get(edge.service))] ?? 2, RANKS[errorTone(edge.traffic)] ?? 2);
+    Math.min(RANKS[toneOf(health.get(edge.service))] ?? 2, RANKS[trafficTone(edge.traffic)] ?? 2);
   // Only the magnitude of the rate counts, so that the lines keep their places.
   const magnitude = (edge) => Math.round(Math.log10(edge.traffic?.rate || 1e-9));
   const inOrder = (edges) => edges.toSorted((a, b) => rank(a) - rank(b) || magnitude(b) - magnitude(a));
@@ -56,8 +66,8 @@ export async function show({ service = "" }) {
       t("Dependency list (least healthy first)", "列表（问题最严重的在前）"),
       table(
         [
-          t("Consumer", "消费者"),
-          t("Service", "调用的服务"),
+          { text: t("Consumer", "消费者"), kind: "half" },
+          { text: t("Service", "调用的服务"), kind: "half" },
           { text: t("Processes", "进程数"), kind: "number.optional" },
           ...figureHeadings(),
         ],
@@ -100,18 +110,20 @@ function caption(focus, isExact, drawn, around, all) {
   ];
 }
 
+function noteOf({ pickable, instances, traffic }) {
+  if (!pickable || !trafficTone(traffic)) return `${pickable} / ${instances} ${t("usable", "可用")}`;
+  if (errorTone(traffic)) return `${percentText(traffic.error_rate)} ${t("errors", "错误")}`;
+  return hangTone(traffic) ? overdueText(traffic) : t("disputed", "有争议");
+}
+
 function drawing(dependencies, health, focus) {
   const called = new Set(dependencies.map((each) => each.service));
   const box = (name) => {
     const own = health.get(name);
     const isService = own?.instances > 0 || called.has(name);
-    const note = () =>
-      own.pickable && errorTone(own.traffic)
-        ? `${percentText(own.traffic.error_rate)} ${t("errors", "错误")}`
-        : `${own.pickable} / ${own.instances} ${t("usable", "可用")}`;
     return {
       name,
-      note: isService ? note() : t("consumer only", "仅发起调用"),
+      note: isService ? noteOf(own) : t("consumer only", "仅发起调用"),
       tone: isService ? toneOf(own) : "soft",
       href: link(isService && name === focus ? "service" : "dependencies", { service: name }),
       isFocus: name === focus,
@@ -123,9 +135,9 @@ function drawing(dependencies, health, focus) {
     return {
       from: consumer,
       to: service,
-      label: [rate, errors].filter(Boolean).join(", "),
+      label: [rate, errors || (traffic && hangTone(traffic) && overdueText(traffic))].filter(Boolean).join(", "),
       hint: `${consumer} → ${service}${traffic?.p99_ms ? `, p99 ${latencyText(traffic.p99_ms)}` : ""}`,
-      tone: `${health.get(service).pickable ? errorTone(traffic) || "soft" : "bad"}.${traffic ? "" : "silent"}`,
+      tone: `${health.get(service).pickable ? trafficTone(traffic) || "soft" : "bad"}.${traffic ? "" : "silent"}`,
     };
   };
   const names = new Set(dependencies.flatMap((each) => [each.consumer, each.service]));

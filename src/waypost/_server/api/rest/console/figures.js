@@ -8,28 +8,45 @@ export const rateText = (rate) => (rate >= 1000 ? `${short(rate / 1000)}k` : sho
 export const percentText = (share) => (share > 0 && share < 0.0001 ? "<0.01%" : `${short(share * 100)}%`);
 export const latencyText = (ms) => (ms >= 1000 ? `${short(ms / 1000)} s` : `${short(ms)} ms`);
 
-/** Rates an error rate as "bad", "warn" or "". The limits match registry/diagnostics/ranking.py. */
-export const errorTone = (figures) => (figures?.error_rate >= 0.05 ? "bad" : figures?.error_rate >= 0.01 ? "warn" : "");
+// A tone is "bad", "warn" or "". The rules match registry/diagnostics/ranking.py.
+const [SHARE_HIGH, SHARE_SEVERE, OVERDUE_MS] = [0.01, 0.05, 5000];
+export const errorTone = ({ error_rate }) => (error_rate >= SHARE_SEVERE ? "bad" : error_rate >= SHARE_HIGH ? "warn" : "");
 
-export const figureHeadings = (isSortable = false) =>
+/** Rates the overdue attempts. They are normal for a service whose p99 is that slow. */
+export function hangTone({ overdue, requests, p99_ms }) {
+  if (!overdue || p99_ms >= OVERDUE_MS) return "";
+  return overdue >= SHARE_SEVERE * requests ? "bad" : "warn";
+}
+
+/** Returns the worst tone of the figures, which may be missing. */
+export function trafficTone(figures) {
+  const tones = figures ? [errorTone(figures), hangTone(figures), figures.is_disputed && "warn"] : [];
+  return ["bad", "warn"].find((each) => tones.includes(each)) ?? "";
+}
+
+export const overdueText = ({ overdue }) => t(`${overdue} overdue`, `${overdue} 次未响应`);
+export const hangText = ({ overdue }) =>
+  t(`Calls hang: ${overdue} had no response after 5 seconds.`, `调用挂起：${overdue} 次尝试在 5 秒后仍无响应。`);
+
+/** The overview can be sorted, and on a phone it omits the rate to make room for the names. */
+export const figureHeadings = (isOverview = false) =>
   [
-    [t("Req/s", "请求/秒"), "rate"],
+    [t("Req/s", "请求/秒"), "rate", isOverview ? "number.optional" : "number"],
     [t("Errors", "错误率"), "errors"],
     ["p99", "p99"],
-  ].map(([text, order]) => ({ text, kind: "number", order: isSortable ? order : undefined }));
+  ].map(([text, order, kind = "number"]) => ({ text, kind, order: isOverview ? order : undefined }));
 
 /** Returns the cells below `figureHeadings`. Missing reports are never shown as zero. */
 export function figureCells(figures) {
   const none = () => h("span.soft", { title: t("no reports", "没有上报") }, "–");
   if (!figures) return [none(), none(), none()];
-  const { rate, error_rate, p99_ms, errors, requests, overdue } = figures;
+  const { rate, error_rate, p99_ms, errors, requests } = figures;
   const p99 = p99_ms === null ? none() : latencyText(p99_ms);
-  const waited = t(`${overdue} attempts had no response after 5 s`, `${overdue} 次尝试在 5 秒后仍无响应`);
   const title = t(`${errors} of ${requests} attempts`, `${requests} 次尝试中 ${errors} 次失败`);
   return [
     rateText(rate),
-    h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)),
-    overdue && p99_ms < 5000 ? h("span.warn", { title: waited }, p99, t(" + overdue", " + 未响应")) : p99,
+    requests ? h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)) : none(),
+    [p99, hangTone(figures) && h(`small.${hangTone(figures)}`, { title: hangText(figures) }, overdueText(figures))],
   ];
 }
 

@@ -4,6 +4,7 @@ import { get, inPath, may, place, send } from "./api.js";
 import { h } from "./dom.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, serviceLink, stateOf, table } from "./parts.js";
+import { trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
 // The start of an instance's reason while it is in maintenance (see _protocol/overrides.py).
@@ -12,8 +13,9 @@ const WHY_OPERATOR = "disabled by an operator";
 export const title = () => place().id;
 
 export async function show({ service, id, before }) {
-  const [found, changes] = await Promise.all([
+  const [found, traffic, changes] = await Promise.all([
     get(`past/${inPath(service)}`, { health: "any" }),
+    get(`traffic/${inPath(service)}`),
     pageOfChanges({ service, id, before }),
   ]);
   const instance = found.instances.find((each) => each.id === id);
@@ -31,10 +33,12 @@ export async function show({ service, id, before }) {
     ]),
     t("No health checks. The provider reports this instance's health.", "没有健康检查：健康状态由提供者自行上报。"),
   );
+  const figures = traffic.instances.find((each) => each.id === id && each.version === instance.version)?.current;
   return [
     heading,
     h("p", badge(stateOf(instance)), instance.why),
     may.change(service) && h("div.row", actions(instance, `api/v1/${path}`)),
+    h("div.tiles", trafficTiles(figures)),
     h(
       "div.columns",
       h(

@@ -3,7 +3,7 @@
 // returns DOM elements. Views poll the node, so their cost does not grow with the rate of changes.
 
 import * as access from "./access.js";
-import { get, link, place, refresh } from "./api.js";
+import { get, link, may, place, refresh } from "./api.js";
 import * as balancing from "./balancing.js";
 import * as cluster from "./cluster.js";
 import * as dependencies from "./dependencies.js";
@@ -19,21 +19,28 @@ import * as site from "./site.js";
 import { t, timeText } from "./words.js";
 
 const LISTED = { overview: overviewView, history, dependencies, cluster, balancing, keys, access };
+const IS_ALLOWED = { cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
 const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site }));
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
 let overview = null;
 let silence = null;
+let staleView = null; // The reason why the view could not be refreshed.
+let drawnMs = 0;
 let turn = 0;
 let timer = 0;
+
+function retrying(sinceMs) {
+  const since = sinceMs ? timeText(sinceMs) : "–";
+  return t(`Showing data from ${since}. Retrying automatically.`, `以下内容停留在 ${since}，页面会持续重试。`);
+}
 
 /** Returns the headline and explanation for the alert banner, or an empty array if all is well. */
 function banner() {
   if (silence) {
-    const since = overview ? timeText(overview.status.wall_ms) : "–";
     return [
       silence.status < 500 ? silence.message : t("This node is not responding", "此节点没有响应"),
-      t(`Showing data from ${since}. Retrying automatically.`, `以下内容停留在 ${since}，页面会持续重试。`),
+      retrying(drawnMs),
     ];
   }
   const { status, members, quorum } = overview;
@@ -56,7 +63,8 @@ function banner() {
   }
   if (status.unready_reason) return [refused, status.unready_reason];
   const failure = status.problems.find((each) => each.severity !== "warning");
-  return failure ? [t("The registry has a problem", "注册中心出现故障"), failure.message] : [];
+  if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
+  return staleView ? [t("This page is out of date", "此页面已过时"), `${retrying(drawnMs)} (${staleView.message})`] : [];
 }
 
 function drawFrame() {
@@ -68,6 +76,7 @@ function drawFrame() {
     refresh();
   };
   const entry = ([name, view]) =>
+    (IS_ALLOWED[name]?.() ?? true) &&
     h("a", { href: link(name), "aria-current": name === place().view && "page" }, view.title());
   const [headline, explanation] = banner();
   root.dataset.theme = isDark ? "dark" : "light";
@@ -106,11 +115,14 @@ async function drawView() {
   if (!silence && !document.hidden) {
     try {
       const content = await view.show(place(), overview);
-      if (own === turn) update(main, content);
+      if (own !== turn) return;
+      update(main, content);
+      [staleView, drawnMs] = [null, Date.now()];
     } catch (error) {
+      if (own !== turn) return;
       const isRefusal = error.status && error.status !== 502;
-      if (own === turn && (isRefusal || !main.querySelector("h1")))
-        update(main, h("h1", view.title()), h("p.bad", error.message));
+      staleView = !isRefusal && main.querySelector("section") ? error : null;
+      if (!staleView) update(main, h("h1", view.title()), h("p.bad", error.message));
     }
   }
   if (own === turn) timer = setTimeout(drawView, view.EVERY_MS ?? 1000);
@@ -121,7 +133,8 @@ await watchCluster();
 addEventListener("refresh", drawView);
 addEventListener("visibilitychange", drawView);
 addEventListener("hashchange", () => {
-  main.replaceChildren();
+  staleView = null;
+  main.replaceChildren(h("p.soft", t("Loading…", "加载中……")));
   main.focus({ preventScroll: true });
   drawView();
 });

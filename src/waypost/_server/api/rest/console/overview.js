@@ -82,7 +82,7 @@ function welcome() {
   );
 }
 
-const tiles = ({ down, degraded, with_errors, matching }) => [
+const tiles = ({ down, degraded, with_bad_calls, matching }) => [
   tile(
     t("Services down", "不可用的服务"),
     down,
@@ -95,12 +95,12 @@ const tiles = ({ down, degraded, with_errors, matching }) => [
     t("with some unusable instances", "有实例不可用"),
     degraded ? "warn" : "good",
   ),
-  with_errors !== null &&
+  with_bad_calls !== null &&
     tile(
-      t("Services with errors", "有错误的服务"),
-      with_errors,
-      t("fail at least 1% of their calls", "至少 1% 的调用失败"),
-      with_errors ? "warn" : "good",
+      t("Services with bad calls", "调用异常的服务"),
+      with_bad_calls,
+      t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
+      with_bad_calls ? "warn" : "good",
     ),
 ];
 

@@ -2,7 +2,7 @@
 
 import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
-import { errorTone } from "./figures.js";
+import { trafficTone } from "./figures.js";
 import { stateWord, t, timeText } from "./words.js";
 
 export const PAGE_SIZE = 50;
@@ -12,8 +12,8 @@ export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} $
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
 export function toneOf({ pickable, by_health: counts, traffic }) {
-  const hasFault = counts.critical || counts.suspect || counts.warning || traffic?.is_disputed;
-  return !pickable ? "bad" : errorTone(traffic) || (hasFault ? "warn" : "good");
+  const hasFault = counts.critical || counts.suspect || counts.warning;
+  return !pickable ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
 export const serviceLink = (service) => h("a", { href: link("service", { service }) }, service);
@@ -39,8 +39,8 @@ export function picture(width, height, label, ...children) {
 }
 
 /**
- * Creates a table. A heading is a text, or { text, kind, order }. The kinds are "number", "narrow" and
- * "optional", and may be joined by dots. A phone omits the optional columns, and stacks the cells of a
+ * Creates a table. A heading is a text, or { text, kind, order }. The kinds are CSS classes, such as
+ * "number" and "optional", joined by dots. A phone omits the optional columns, and stacks the cells of a
  * wide table that has no kinds. A heading with an `order` sorts the table.
  */
 export function table(headings, rows, ifEmpty) {

@@ -2,7 +2,7 @@
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
-import { errorTone, figureCells, figureHeadings } from "./figures.js";
+import { figureCells, figureHeadings, trafficTone } from "./figures.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, card, conditions, field, filters, instanceLink, paged, stateOf, table, tile, toneOf } from "./parts.js";
 import { spillOverCard } from "./site.js";
@@ -44,7 +44,7 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
       h("a", { href: link("balancing", { service }) }, t("Load balancing", "负载均衡")),
       traffic.versions.length > 0 && h("div.row.filters.range", rangeChoice(minutes)),
     ),
-    h("div.tiles", healthTile(now.instances, traffic.current), trafficTiles(traffic)),
+    h("div.tiles", healthTile(now.instances, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
@@ -65,7 +65,7 @@ function healthTile(instances, traffic) {
     t("Usable instances", "可用实例"),
     `${pickable} / ${instances.length}`,
     note.join(", "),
-    tone === "good" && errorTone(traffic) ? "" : tone, // A failing service must not look green.
+    tone === "good" && trafficTone(traffic) ? "" : tone, // A failing service must not look green.
   );
 }
 
@@ -88,7 +88,7 @@ function instanceCard({ instances, uncertain, failures = [], error }, traffic, v
   const outputs = new Map(failures.map((each) => [each.id, each.output]));
   const figures = new Map(traffic.map((each) => [`${each.id} ${each.version}`, each.current]));
   const figuresOf = (each) => figures.get(`${each.id} ${each.version}`);
-  const rank = (each) => WORST_FIRST.indexOf(stateOf(each)) - (errorTone(figuresOf(each)) ? 2.5 : 0);
+  const rank = (each) => WORST_FIRST.indexOf(stateOf(each)) - (trafficTone(figuresOf(each)) ? 2.5 : 0);
   const ranked = instances.toSorted((a, b) => rank(a) - rank(b) || inOrder(a.id, b.id));
   const [listed, pager] = paged(ranked, "offset", PAGE_SIZE);
   const row = (each) => [
@@ -108,7 +108,7 @@ function instanceCard({ instances, uncertain, failures = [], error }, traffic, v
     t("Instance", "实例"),
     t("Health", "健康状态"),
     optional(t("Version", "版本")),
-    optional(t("Address", "地址")),
+    { text: t("Address", "地址"), kind: "optional.address" },
     optional(t("Zone", "可用区")),
     optional(t("Tags", "标签")),
     { text: t("Weight", "权重"), kind: "number.optional" },

@@ -59,15 +59,15 @@ export function splitCard(split, versions) {
 }
 
 function edit({ service, shares, allows_pinning }, versions) {
-  const named = versions.filter((each) => each.name);
+  const current = new Map(Object.entries(shares));
   const input = ({ name }, at) =>
     h(
       "label",
-      t(`Share of ${name} (%)`, `${name} 的份额（%）`),
-      h("input", { name: `share-${at}`, type: "number", min: 0, max: 100, step: "any", value: shares[name] }),
+      t(`Share of ${versionText(name)} (%)`, `${versionText(name)} 的份额（%）`),
+      h("input", { name: `share-${at}`, type: "number", min: 0, max: 100, step: "any", value: current.get(name) }),
     );
   const save = (form) => {
-    const entered = named.map(({ name }, at) => [name, Number(form[`share-${at}`])]);
+    const entered = versions.map(({ name }, at) => [name, Number(form[`share-${at}`])]);
     return send("PUT", pathOf(service, "splits"), {
       shares: Object.fromEntries(entered.filter(([, share]) => share > 0)),
       allows_pinning: Boolean(form.pinning),
@@ -81,7 +81,7 @@ function edit({ service, shares, allows_pinning }, versions) {
       "每个版本按份额接收调用，与实例数量无关。份额之和必须为 100。",
     ),
     save,
-    named.map(input),
+    versions.map(input),
     h(
       "label.check",
       h("input", { name: "pinning", type: "checkbox", checked: allows_pinning }),
@@ -114,7 +114,7 @@ function start({ service }, versions) {
     (form) =>
       send("PUT", pathOf(service, "rollouts"), {
         version: form.version.trim(),
-        steps: form.steps.split(",").map(Number),
+        steps: form.steps.split(/[, ]+/).filter(Boolean).map(Number),
         hold_ms: Math.round(form.hold * 1000),
       }),
     field(t("New version", "新版本"), { name: "version", value: names.length > 1 && names.at(-1) }),

@@ -3,7 +3,17 @@
 import { link } from "./api.js";
 import { chart, loadCharts } from "./chart.js";
 import { h } from "./dom.js";
-import { errorTone, figureCells, figureHeadings, latencyText, percentText, rateText } from "./figures.js";
+import {
+  errorTone,
+  figureCells,
+  figureHeadings,
+  hangText,
+  hangTone,
+  latencyText,
+  overdueText,
+  percentText,
+  rateText,
+} from "./figures.js";
 import { card, choice, paged, table, tile } from "./parts.js";
 import { splitText, versionText } from "./split.js";
 import { stateWord, t, timeText } from "./words.js";
@@ -19,32 +29,27 @@ export const rangeChoice = (minutes) =>
     minutes,
   );
 
-export function trafficTiles({ current }) {
-  const figure = (title, text, note, tone) =>
-    current ? tile(title, text(), note(), tone) : tile(title, "–", t("no reports", "没有上报"), "soft");
+export function trafficTiles(current) {
+  const titles = [t("Requests per second", "每秒请求数"), t("Errors", "错误率"), t("Latency (p99)", "延迟（p99）")];
+  if (!current) return titles.map((title) => tile(title, "–", t("no reports", "没有上报"), "soft"));
+  const { rate, error_rate, errors, requests, p50_ms, p99_ms, is_disputed } = current;
   const latency = (ms) => (ms === null ? "–" : latencyText(ms));
   return [
-    figure(
-      t("Requests per second", "每秒请求数"),
-      () => rateText(current.rate),
-      () => t("last 30 s, with retries", "最近 30 秒，含重试"),
+    tile(titles[0], rateText(rate), t("last 30 s, with retries", "最近 30 秒，含重试")),
+    tile(
+      titles[1],
+      requests ? percentText(error_rate) : "–",
+      [t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`), is_disputed && t(", disputed", "，有争议")],
+      errorTone(current) || (is_disputed ? "warn" : ""),
     ),
-    figure(
-      t("Errors", "错误率"),
-      () => percentText(current.error_rate),
-      () => t(`${current.errors} of ${current.requests} attempts`, `${current.requests} 次中 ${current.errors} 次`),
-      errorTone(current),
-    ),
-    figure(
-      t("Latency (p99)", "延迟（p99）"),
-      () => latency(current.p99_ms),
-      () => `p50 ${latency(current.p50_ms)}`,
-    ),
+    hangTone(current)
+      ? tile(titles[2], overdueText(current), `p99 ${latency(p99_ms)}`, hangTone(current))
+      : tile(titles[2], latency(p99_ms), `p50 ${latency(p50_ms)}`),
   ];
 }
 
 /** Returns the reasons why the figures are missing or may be wrong. */
-export function caveats({ is_collected, is_partial, current, versions }) {
+export function caveats({ is_collected, is_partial, current, versions, consumers }) {
   if (!is_collected)
     return h("p.verdict", t("This node runs with --no-traffic, so it has no traffic figures.", "此节点以 --no-traffic 运行，没有流量数据。"));
   return [
@@ -56,8 +61,13 @@ export function caveats({ is_collected, is_partial, current, versions }) {
           "最近一小时没有消费者上报对此服务的调用。只有 Waypost 的 Python 客户端会上报。",
         ),
       ),
+    current && hangTone(current) && h(`p.verdict.${hangTone(current)}`, hangText(current)),
     current?.is_disputed &&
-      h("p.verdict.warn", t("The consumers' reports contradict each other. Compare them below.", "各消费者的上报相互矛盾，请在下方对比。")),
+      h(
+        "p.verdict.warn",
+        t("The consumers' reports contradict each other, so the totals may hide errors. ", "各消费者的上报相互矛盾，汇总数据可能掩盖错误。"),
+        consumers?.length > 0 && t("Compare the consumers below.", "请在下方对比各消费者。"),
+      ),
     is_partial &&
       h("p.verdict.warn", t("The figures are incomplete, because the node has reached a memory limit.", "节点已达到内存上限，数据不完整。")),
   ];
