@@ -136,6 +136,16 @@ async def test_overview_is_sorted_by_traffic(world: World, order: str, expected:
     assert overview["with_bad_calls"] == 2
 
 
+async def test_rollout_is_listed_before_other_healthy_services(world: World) -> None:
+    for name in "abcd":
+        await world.register(name, "1", version="1", health="warning" if name == "d" else "passing")
+    await world.put("/api/v1/rollouts/c", {"version": "2"}, 200)
+
+    overview = await world.get("/api/v1/overview")
+
+    assert [each["service"] for each in overview["services"]] == ["d", "c", "a", "b"]
+
+
 async def test_overview_shows_that_traffic_is_not_collected(world: World) -> None:
     assert (await world.get("/api/v1/overview"))["is_traffic_collected"]
     async with mounted(traffic=False) as server:

@@ -202,6 +202,10 @@ class Diagnostics:
         names = [each for each in known if part in each]
         if query is not None:
             names = await self._matching(names, query)
+        rules = self._node.catalog.routing_rules.items()
+        if active := {each for each, rule in rules if rule.rollout and rule.rollout.is_active}:
+            # The ranking is stable, so a rollout comes first among equally healthy services.
+            names.sort(key=active.__contains__, reverse=True)
         health = self._node.observers.responses.health
         found = [await health(each) async for each in cooperatively(names)]
         ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
