@@ -424,5 +424,6 @@ class RegistrationRequest:
 def made_up_id(instance: Instance) -> str:
     """Generate a unique, readable id from the service, host and port."""
     host = socket.gethostname() if instance.host == HOST_TO_FIND else instance.host
-    name = f"{instance.service}-{host}-{instance.port}"
-    return f"{_NOT_OF_AN_ID.sub('-', name)[: ID_CHARS_MAX - 9]}-{secrets.token_hex(4)}"
+    name = _NOT_OF_AN_ID.sub("-", f"{instance.service}-{host}-{instance.port}")
+    name = name.lstrip("._:@-")  # An id must start with a letter or a digit.
+    return f"{name[: ID_CHARS_MAX - 9]}-{secrets.token_hex(4)}"
