@@ -4,6 +4,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+LOCK := requirements/dev.txt
+INSTALL = $(BIN)/python -m pip install --quiet --constraint $(LOCK) --build-constraint $(LOCK)
 MINUTES ?= 60
 # Without cached bytecode, every worker would compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -14,7 +16,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-apis
-.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench wheels format clean
+.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench wheels lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
@@ -23,24 +25,28 @@ help:  ## List the targets
 $(VENV)/.made:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Waypost needs Python 3.11 or later; set PYTHON=python3.x")'
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
+	$(BIN)/python -m pip install --quiet --constraint $(LOCK) pip
 	@touch $@
 
-$(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/_server/catalog/speedups/*.[ch])
+$(VENV)/.package: $(VENV)/.made pyproject.toml $(LOCK) setup.py $(wildcard src/waypost/_server/catalog/speedups/*.[ch])
 	rm -f src/waypost/_server/catalog/speedups/*.so
-	$(BIN)/python -m pip install --quiet --editable '.[server]'
+	$(INSTALL) --editable '.[server]'
 	@touch $@
 
-$(VENV)/.demo: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --editable '.[nacos,xds]' --group demo
+$(VENV)/.demo: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --editable '.[nacos,xds]' --group demo
 	@touch $(VENV)/.package $@
 
-$(VENV)/.adapters: $(VENV)/.made pyproject.toml
-	$(BIN)/python -m pip install --quiet --editable '.[server]' --group adapters grpcio pytest
+$(VENV)/.adapters: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --editable '.[server]' --group adapters grpcio pytest
+	@touch $@
+
+$(VENV)/.packaging: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --group packaging
 	@touch $@
 
 $(STAMP): $(VENV)/.package
-	$(BIN)/python -m pip install --quiet --group dev
+	$(INSTALL) --group dev
 	@touch $@
 
 demo: $(VENV)/.package  ## Show a consumer surviving crashes, and the rollback of a faulty version
@@ -106,6 +112,12 @@ wheels: $(VENV)/.made  ## Build a pure wheel and a compiled one, in dist/
 	@$(BIN)/python -m zipfile --list dist/*abi3*.whl | grep -q '_extension.abi3.so' || \
 		{ rm dist/*abi3*.whl; echo "The compiled wheel needs a C compiler and Python's headers"; false; }
 	@rm -rf build && ls dist
+
+# uv resolves for all platforms and Python versions together. The result needs only pip.
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate \
+	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
+lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
+	$(COMPILE) --all-extras --group dev --group packaging --output-file $(LOCK)
 
 format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .
