@@ -92,6 +92,13 @@ async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> 
         await server.request("/api/v1/audit?offset=10001", 400)
 
 
+@pytest.mark.parametrize("query", ["audit?offset=10001", "audit?limit=x", "overview?order="])
+async def test_invalid_parameter_is_rejected_without_a_data_directory(
+    world: World, query: str
+) -> None:
+    await world.get(f"/api/v1/{query}", 400)
+
+
 async def test_only_a_new_version_counts_as_a_deployment(world: World) -> None:
     await world.register("orders", "a", version="1")
     await world.delete(f"{of('orders')}/instances/a", 200)

@@ -28,6 +28,11 @@ def described() -> dict[str, Any]:
     for body in ("Registration", "RegisterItem"):
         for field in ("checks", "mcp", "a2a"):
             del schema["components"]["schemas"][body]["properties"][field]
+    # Only a disabled instance has a reason. msgspec cannot describe a rule for two fields.
+    schema["components"]["schemas"]["OverrideBody"]["anyOf"] = [
+        {"properties": {"why": {"const": ""}}},
+        {"properties": {"enabled": {"const": False}}, "required": ["enabled"]},
+    ]
     for path in ("/api/v1/services", "/api/v1/services/{service}"):
         parameters = schema["paths"][path]["get"]["parameters"]
         parameters[:] = [each for each in parameters if each["name"] != "site"]
@@ -69,6 +74,9 @@ def map_body(context: schemathesis.HookContext, body: object) -> object:
 
 class OfflineDialer(Dialer):
     """Keeps the node from looking up or connecting to the generated hosts."""
+
+    async def load_names(self, host: str, registered_from: str) -> None:
+        pass
 
     async def dial(self, host: str, registered_from: str, talk: object) -> NoReturn:
         raise NotDialled("Connections are disabled in this test.")

@@ -15,13 +15,14 @@ from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, P
 from waypost._protocol.diagnostics import Failure
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
+from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
-from waypost._server.api.rest.bodies import Done
+from waypost._server.api.rest.bodies import Done, Pairs
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
 from waypost._server.catalog.rows import pack, unpack
@@ -76,8 +77,8 @@ class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
     enabled: bool | None = None
-    meta: dict[str, str] = {}
-    why: str = ""
+    meta: Pairs = {}
+    why: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": REASON_CHARS_MAX})] = ""
     """The reason why ``enabled`` is false."""
 
 
@@ -177,8 +178,7 @@ async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
 async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
-    if (order := call.query.one("order") or "health") not in ORDERS:
-        raise Invalid(f"The order is unknown. Use one of {', '.join(ORDERS)}.", field="order")
+    order = call.query.choice("order", ORDERS, "health")
     return status_response(
         await registry.diagnostics.overview(
             registry.status(),
@@ -347,18 +347,18 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
 
 async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
     require_request(AUDIT, "read the audit log")
-    if not call.registry.status().data_dir:
-        return json_response(AuditResponse([]))
-    lines = (
-        line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
-    )
-    offset = call.query.number("offset")
+    offset, limit = call.query.number("offset"), _limit(call)
     if offset > AUDIT_OFFSET_MAX:
         raise Invalid(
             f"The offset must be at most {AUDIT_OFFSET_MAX}. Run 'waypost audit' to read older "
             "entries.",
             field="offset",
         )
-    last = await asyncio.to_thread(deque[bytes], lines, offset + _limit(call))
+    if not call.registry.status().data_dir:
+        return json_response(AuditResponse([]))
+    lines = (
+        line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
+    )
+    last = await asyncio.to_thread(deque[bytes], lines, offset + limit)
     views = map(audit_line_view, islice(reversed(last), offset, None))
     return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])

@@ -15,6 +15,7 @@ from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers, login, rollouts, splits
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
+    SERVICE_SCHEMA,
     Alive,
     Batch,
     BatchReport,
@@ -242,7 +243,11 @@ _CONSOLE_OPERATIONS: Final = (
         console.list_overrides,
         "List the values that operators have set for instances",
         OverrideList,
-        Parameter("service", "Only include the instances of this service."),
+        Parameter(
+            "service",
+            "Only include the instances of this service. If empty, include all services.",
+            {"anyOf": [SERVICE_SCHEMA, {"const": ""}]},
+        ),
     ),
     Operation(
         method="GET",
