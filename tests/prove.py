@@ -2,7 +2,8 @@
 
 The stages are mutation tests, a comparison of the C extension with the Python code, cluster
 simulations, random walks of the consensus code, and a soak test that kills the leaders of a real
-cluster. Each stage gets a fixed share of the total time.
+cluster. Each stage gets a fixed share of the total time. A long run starts with the ``prove``
+tests, the property tests and the API fuzzers, and the C extension's fuzzer under ASan and UBSan.
 """
 
 import argparse
@@ -54,11 +55,33 @@ PROOFS = (
         "--seconds",
     ),
 )
-TESTS_FROM_MINUTES = 20
-"""Shorter runs skip the ``prove`` tests and new Hypothesis examples, which take over ten minutes.
-"""
+_PYTEST = ("-m", "pytest", "--numprocesses", "2")
+_NEW_EXAMPLES = (*_PYTEST, "--hypothesis-profile", "explore")
+LONG_STAGES = {
+    "long-running tests": (*_PYTEST, "-m", "prove"),
+    "property tests": (*_NEW_EXAMPLES, "-m", "hypothesis and not clients and not prove"),
+    "API fuzzers": (
+        *_NEW_EXAMPLES,
+        "tests/server/api/dns/test_fuzz.py",
+        "tests/server/api/native/test_fuzz.py",
+        "tests/server/api/rest/test_schemathesis.py",
+    ),
+    "C extension under ASan and UBSan": ("-m", "tests.sanitizers"),
+}
+"""The stages with a fixed duration, and the arguments for Python that run them."""
+LONG_STAGES_FROM_MINUTES = 20
+"""Shorter runs skip ``LONG_STAGES``, which take over ten minutes."""
 SEEDS_PER_S = 10
 """The approximate simulation rate, used to convert a time budget into a number of seeds."""
+
+
+def passes(name: str, arguments: Sequence[str]) -> bool:
+    """Run one stage, and print its result."""
+    print(f"\n== {name}", flush=True)
+    began = time.monotonic()
+    code = subprocess.run([sys.executable, *arguments], check=False).returncode
+    print(f"== {name}: {'FAILED' if code else 'passed'}, {time.monotonic() - began:.0f} s")
+    return not code
 
 
 def main() -> int:
@@ -66,28 +89,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0, help="total duration of all stages")
     minutes = parser.parse_args().minutes
-    failed = []
-    if minutes >= TESTS_FROM_MINUTES:
-        tests = [sys.executable, "-m", "pytest", "-m", "prove", "--numprocesses", "2"]
-        if subprocess.run(tests, check=False).returncode:
-            failed.append("long-running tests")
-        anywhere = "hypothesis and not clients and not prove"
-        tests = [sys.executable, "-m", "pytest", "-m", anywhere, "--numprocesses", "2"]
-        if subprocess.run([*tests, "--hypothesis-profile", "explore"], check=False).returncode:
-            failed.append("property tests with new examples")
+    stages = dict(LONG_STAGES) if minutes >= LONG_STAGES_FROM_MINUTES else {}
     for proof in PROOFS:
         seconds = int(max(5.0, minutes * 60 * proof.share))
         amount = seconds * SEEDS_PER_S if proof.seconds == "--seeds" else seconds
         jobs = ["--jobs", "2"] if proof.seconds == "--seeds" else []
-        print(f"\n== {proof.name}: about {seconds} s", flush=True)
-        began = time.monotonic()
-        command = [sys.executable, *proof.command, proof.seconds, str(amount), *jobs]
-        code = subprocess.run(command, check=False).returncode
-        print(
-            f"== {proof.name}: {'FAILED' if code else 'passed'}, {time.monotonic() - began:.0f} s"
-        )
-        if code:
-            failed.append(proof.name)
+        name = f"{proof.name} (about {seconds} s)"
+        stages[name] = (*proof.command, proof.seconds, str(amount), *jobs)
+    failed = [name for name, arguments in stages.items() if not passes(name, arguments)]
     print("\nAll stages passed." if not failed else f"\nFailed stages: {', '.join(failed)}")
     return 1 if failed else 0
 
