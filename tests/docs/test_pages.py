@@ -59,7 +59,9 @@ def _anchors_of(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", text).lower().replace(" ", "-") for text in headings}
 
 
-@pytest.mark.parametrize("page", [*PAGES, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"])
+@pytest.mark.parametrize(
+    "page", [*PAGES, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"]
+)
 def test_every_link_leads_to_a_page_and_a_heading_that_exist(page: str) -> None:
     for link in re.findall(r"\]\((?!http)([^)\s]+)\)", _without_code(ROOT / page)):
         name, _, anchor = link.partition("#")
