@@ -16,7 +16,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-apis
-.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench wheels lock format clean
+.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
@@ -105,13 +105,8 @@ check-with-the-others:
 bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed
 	$(BIN)/python -m benchmarks
 
-wheels: $(VENV)/.made  ## Build a pure wheel and a compiled one, in dist/
-	rm -rf build dist
-	WAYPOST_PURE=1 $(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
-	WAYPOST_PURE=0 $(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
-	@$(BIN)/python -m zipfile --list dist/*abi3*.whl | grep -q '_extension.abi3.so' || \
-		{ rm dist/*abi3*.whl; echo "The compiled wheel needs a C compiler and Python's headers"; false; }
-	@rm -rf build && ls dist
+dist: $(VENV)/.packaging  ## Build the sdist, a pure wheel and a compiled one in dist/, and test them
+	$(BIN)/python -m tests.dist
 
 # uv resolves for all platforms and Python versions together. The result needs only pip.
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate \
