@@ -23,7 +23,7 @@ Each module of ``waypost.integrations`` is also an attribute of this package, su
 
 from importlib import import_module
 
-__version__ = "0.1.0"
+__version__ = "1.0.0rc1"
 
 _HOMES = {
     "BlockingCall": "waypost._client.blocking",

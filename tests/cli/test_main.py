@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import WAYPOST, World, eventually
 
+from waypost import __version__
 from waypost._cli.demo.ports import free_ports
 from waypost._cli.main import COMMANDS
 from waypost._server.catalog import speedups
@@ -38,7 +39,7 @@ def test_python_m_waypost_is_waypost(world: World) -> None:
     done = world.spawn("--version")
 
     assert done.code == 0
-    assert done.out.startswith("waypost 0.")
+    assert done.out.startswith(f"waypost {__version__}")
     assert done.out.endswith(f" ({speedups.BUILD})\n")
 
 

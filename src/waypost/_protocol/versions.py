@@ -47,6 +47,6 @@ class Build(msgspec.Struct, frozen=True, gc=False):
     """The software that a node runs. The defaults describe a node that is too old to report it."""
 
     version: str = "0.1.0"
-    """The release number and commit, such as ``0.1.0+g1a2b3c4d``."""
+    """The release number and commit, such as ``1.0.0rc1+g1a2b3c4d``."""
     max_cluster_version: int = V1
     """The highest cluster version that the node supports."""
