@@ -15,7 +15,7 @@ WORKERS ?= 4
 # Schemathesis is slow to import, and only test-clients needs it.
 LIGHT = -p no:schemathesis
 
-.PHONY: help demo demo-cluster demo-apis
+.PHONY: help demo demo-cluster demo-apis shop
 .PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
@@ -59,6 +59,13 @@ demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures,
 demo-apis: $(VENV)/.demo  ## Show one service through every API, with real clients
 	$(BIN)/waypost demo apis
 
+$(VENV)/.shop: $(VENV)/.package examples/shop/requirements.txt
+	$(INSTALL) --requirement examples/shop/requirements.txt
+	@touch $@
+
+shop: $(VENV)/.shop  ## Run the example system of docs/tutorial.md until Ctrl-C
+	@$(BIN)/python examples/shop/shop.py up
+
 test: $(STAMP)  ## Run the tests that need only Python (a few minutes)
 	$(PYTEST) $(LIGHT) -m "not processes and not clients and not prove"
 
@@ -86,7 +93,7 @@ matrix:  ## Run the whole support matrix, and update docs/support.md (PYTHON=pyt
 test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
 	$(BIN)/python -m tests.floors
 
-prove: $(STAMP)  ## Search for rare bugs (MINUTES=60)
+prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60)
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)
 
 check: $(STAMP)  ## Check formatting, lint, import layers, prose and types
