@@ -212,6 +212,20 @@ async def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_pat
         assert [member.name for member in state.members] == ["a", "b", "c"]
 
 
+async def test_only_the_responding_node_has_a_last_contact_of_zero(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scenario(tmp_path) as world:
+        leader = await world.leader()
+        cluster = leader.node.peers
+        assert isinstance(cluster, Cluster)
+        monkeypatch.setattr(cluster.peers, "last_contact_ns", lambda _: cluster._clock())
+
+        state = await leader.registry.cluster(ClusterRequest("status"))
+
+        assert [m.name for m in state.members if m.last_contact_ms == 0] == [state.node]
+
+
 async def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         follower = await world.follower()

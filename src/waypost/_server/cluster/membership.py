@@ -470,9 +470,9 @@ class Membership:
         last_contact_ms = 0
         if nid != self._me.nid:
             last_contact_ns = self._peers.last_contact_ns(nid)
-            last_contact_ms = (
-                (self._clock() - last_contact_ns) // 1_000_000 if last_contact_ns else -1
-            )
+            # At least 1, because 0 identifies the responding node.
+            elapsed_ms = max(1, (self._clock() - last_contact_ns) // 1_000_000)
+            last_contact_ms = elapsed_ms if last_contact_ns else -1
         is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
         if not votes:
