@@ -120,6 +120,8 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-a
 	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) --all-extras --group dev --group packaging --output-file $(LOCK)
+	echo setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
+		$(addprefix --extra=,consul etcd kubernetes nacos xds zookeeper)
 
 format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .

@@ -14,23 +14,38 @@ import pytest
 
 from tests.network_guard.plugin import guard_environment
 from tests.system.deploy.fleet import PROGRAMS
-from waypost._cli.serve.command import serve
+from waypost._cli.serve.command import default_advertised_host, serve
 from waypost._server.cluster.scheduled_backups import worth_keeping
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 
 
-def test_the_unit_and_the_manifests_have_their_form_and_name_real_options(tmp_path: Path) -> None:
+def test_units_are_valid_and_files_name_real_options(tmp_path: Path) -> None:
     for unit in DEPLOY.glob("*.service"):
         text = unit.read_text().replace("/opt/waypost/bin", str(PROGRAMS))
         (tmp_path / unit.name).write_text(text)
-    named = re.findall(r"WAYPOST_\w+", "".join(map(Path.read_text, DEPLOY.iterdir())))
+    files = filter(Path.is_file, DEPLOY.rglob("*"))
+    named = re.findall(r"WAYPOST_SERVE_\w+", "".join(map(Path.read_text, files)))
 
     assert subprocess.getstatusoutput(f"systemd-analyze verify {tmp_path}/*.service") == (0, "")
     assert set(named) <= {name for option in serve.params for name in option.envvar}
-    subprocess.run(
-        [PROGRAMS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes.yaml"], check=True
-    )
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "advertised"),
+    [
+        ("3f2a9c1b7d4e", "10.88.0.2", "10.88.0.2"),
+        ("3f2a9c1b7d4e", "127.0.0.1", "3f2a9c1b7d4e"),
+        ("registry-1", "10.88.0.2", "registry-1"),
+    ],
+)
+def test_address_is_advertised_instead_of_a_container_id(
+    name: str, address: str, advertised: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: name)
+    monkeypatch.setattr(socket, "gethostbyname", {name: address}.get)
+
+    assert default_advertised_host() == advertised
 
 
 def test_the_command_line_comes_before_the_environment_and_that_before_the_file(

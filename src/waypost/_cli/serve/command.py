@@ -14,6 +14,7 @@ import contextlib
 import gc
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -240,7 +241,7 @@ def serve(
     _end_on_signals()
     log_to_stderr(verbose - quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
-        advertise = join_host_port(socket.gethostname(), native_port)
+        advertise = join_host_port(default_advertised_host(), native_port)
     node = NodeConfig(
         name=name,
         data_dir=data_dir or "",
@@ -259,6 +260,20 @@ def serve(
         node=node, host=host, native_port=native_port, http_port=http_port, **apis
     )
     return _serve(config, is_insecure=insecure)
+
+
+def default_advertised_host() -> str:
+    """Return the host name, or the IP address if the host name is a container id.
+
+    Docker and Podman name a container after its id, which resolves only inside the container on
+    their default networks.
+    """
+    name = socket.gethostname()
+    if re.fullmatch(r"[0-9a-f]{12}", name):
+        with contextlib.suppress(OSError):
+            if not is_loopback(address := socket.gethostbyname(name)):
+                return address
+    return name
 
 
 def _default_name(host: str, data_dir: str | None) -> str:

@@ -1,0 +1,101 @@
+"""Tests for the container image and the Compose files. They run $WAYPOST_IMAGE in Podman."""
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from tests.system.real_clients.cached import from_conda
+from tests.system.real_clients.over_http import eventually
+from tests.system.real_clients.program import Program
+from tests.system.real_clients.sync.servers import WAYPOST
+
+DEPLOY = Path(__file__).parents[4] / "deploy"
+IMAGE = os.environ.get("WAYPOST_IMAGE", "")
+
+pytestmark = [
+    pytest.mark.prove,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(
+        not (IMAGE and shutil.which("podman")),
+        reason="needs podman, and the name of a built image in $WAYPOST_IMAGE",
+    ),
+]
+
+
+def run(*command: str) -> str:
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+
+
+def podman(command: str) -> str:
+    return run("podman", *command.split())
+
+
+def is_healthy(container: str) -> bool:
+    # Podman schedules health checks only under systemd.
+    return subprocess.run(["podman", "healthcheck", "run", container], check=False).returncode == 0
+
+
+def wait_until_healthy(container: str) -> None:
+    eventually(lambda: is_healthy(container), lambda: podman(f"logs {container}"), patience_s=90)
+
+
+@contextmanager
+def project(file: str, directory: Path) -> Iterator[list[str]]:
+    """Start a Compose file, and yield the command that controls it."""
+    url = f"unix://{directory}/api"
+    compose = [from_conda("docker-compose", "docker-compose"), "-H", url, "-p", "waypost-test"]
+    compose += ["-f", str(DEPLOY / file)]
+    with Program(directory, ["podman", "system", "service", "--time=0", url]):
+        eventually((directory / "api").exists)
+        try:
+            run(*compose, "up", "--detach", "--no-build")
+            yield compose
+        finally:
+            run(*compose, "down", "--volumes")
+
+
+def test_image_runs_unprivileged_and_advertises_a_reachable_address() -> None:
+    node = podman(f"run --detach --read-only --cap-drop=all {IMAGE}")
+    try:
+        wait_until_healthy(node)
+        server = podman(f"exec {node} waypost allow orders").removeprefix("WAYPOST=")
+        podman(f"run --rm --env=WAYPOST={server} {IMAGE} register orders --port=80 --ttl=0")
+
+        assert podman(f"exec {node} id -u") == "10001"
+        assert "orders" in podman(f"exec {node} waypost services")
+        podman(f"stop {node}")
+        assert podman(f"wait {node}") == "0"
+    finally:
+        podman(f"rm --force --volumes {node}")
+
+
+def test_single_node_keeps_its_data_in_a_new_container(tmp_path: Path) -> None:
+    node = "waypost-test-waypost-1"
+    with project("compose.yaml", tmp_path) as compose:
+        wait_until_healthy(node)
+        server = podman(f"exec {node} waypost allow orders").removeprefix("WAYPOST=")
+        run(*compose, "down")
+        run(*compose, "up", "--detach", "--no-build")
+        wait_until_healthy(node)
+
+        assert "@waypost:8300" in server
+        run(*WAYPOST, "services", "--server", server.replace("@waypost:", "@127.0.0.1:"))
+
+
+def test_cluster_survives_one_failure_and_is_unhealthy_after_two(tmp_path: Path) -> None:
+    a, b, c = (f"waypost-test-{name}-1" for name in "abc")
+    with project("compose.cluster.yaml", tmp_path):
+        for node in (a, b, c):
+            wait_until_healthy(node)
+        assert len(json.loads(podman(f"exec {a} waypost cluster status"))["members"]) == 3
+        server = podman(f"exec {a} waypost allow orders").removeprefix("WAYPOST=")
+        podman(f"stop {a}")
+        client = f"run --rm --network=waypost-test_default --env=WAYPOST={server} {IMAGE}"
+        podman(f"{client} register orders --port=80 --ttl=0")
+        podman(f"stop {b}")
+        eventually(lambda: not is_healthy(c))
