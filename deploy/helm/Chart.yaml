@@ -1,0 +1,7 @@
+apiVersion: v2
+name: waypost
+description: A service registry with client-side load balancing.
+type: application
+version: 1.0.0-rc.1
+appVersion: 1.0.0rc1
+kubeVersion: ">=1.27.0-0" # For persistentVolumeClaimRetentionPolicy.

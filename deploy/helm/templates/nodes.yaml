@@ -1,0 +1,154 @@
+{{- $name := .Release.Name }}
+{{- $etcd := .Values.etcd }}
+{{- $domain := include "waypost.memberDomain" . }}
+{{- if and (not $etcd.endpoints) (or (lt (int .Values.replicas) 3) (gt (int .Values.replicas) 9)) }}
+{{- fail "A cluster has 3 to 9 members. Change replicas, or set etcd.endpoints." }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-members
+  labels: {{- include "waypost.nodeLabels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # Members must reach each other before they can become ready.
+  selector: {{- include "waypost.nodeLabels" . | nindent 4 }}
+  ports:
+    - {name: native, port: 8300}
+    - {name: metrics, port: 8501}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "waypost.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "waypost.nodeLabels" . | nindent 4 }}
+  ports:
+    - {name: native, port: 8300}
+    - {name: https, port: 8501}
+    - {name: dns, port: 8600, protocol: UDP}
+    - {name: dns-tcp, port: 8600}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "waypost.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  labels: {{- include "waypost.labels" . | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "waypost.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-members
+  replicas: {{ .Values.replicas }}
+  podManagementPolicy: Parallel # A new cluster needs its first three members to bootstrap.
+  selector:
+    matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "waypost.nodeLabels" . | nindent 8 }}
+    spec:
+      {{- include "waypost.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      {{- if .Values.antiAffinity }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "waypost.nodeLabels" . | nindent 18 }}
+      {{- end }}
+      containers:
+        - name: waypost
+          {{- include "waypost.container" . | nindent 10 }}
+          {{- if $etcd.endpoints }}
+          command: [waypost, serve]
+          {{- else }}
+          # The first three pods bootstrap the cluster, and the others join it. The command does
+          # not depend on the number of replicas, so scaling restarts no pod.
+          command:
+            - sh
+            - -c
+            - |
+              case "$POD" in
+                *-[012]) exec waypost serve "$@" --cluster {{ range $i := until 3 }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}={{ $name }}-{{ $i }}.{{ $domain }}:8300{{ end }} ;;
+                *) exec waypost serve "$@" --join {{ include "waypost.seeds" . }} ;;
+              esac
+            - waypost
+          {{- end }}
+          args:
+            - --name=$(POD)
+            - --advertise=$(POD).{{ $domain }}:8300
+            - --public-name={{ include "waypost.host" . }}
+            - --secret-file=/etc/waypost/secret
+            {{- if $etcd.endpoints }}
+            - --etcd={{ join "," $etcd.endpoints }}
+            - --etcd-prefix={{ $etcd.prefix }}
+            {{- if $etcd.tlsSecret }}
+            - --etcd-ca=/etc/etcd/ca.crt
+            - --etcd-cert=/etc/etcd/tls.crt
+            - --etcd-key=/etc/etcd/tls.key
+            {{- end }}
+            {{- else }}
+            - --backup-dir=/var/lib/waypost/backups
+            {{- end }}
+            {{- range .Values.sync.namespaces }}
+            - --sync-from=kubernetes:///{{ . }}
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- if $etcd.endpoints }}
+            - {name: WAYPOST_SERVE_DATA_DIR, value: ""} # Overrides the image's default.
+            {{- end }}
+          ports:
+            - {name: native, containerPort: 8300}
+            - {name: https, containerPort: 8501}
+          # Probe port 8300, because a new node opens no other port until the cluster has formed.
+          startupProbe: {tcpSocket: {port: 8300}, periodSeconds: 2, failureThreshold: 300}
+          livenessProbe: {tcpSocket: {port: 8300}, timeoutSeconds: 5, failureThreshold: 6}
+          readinessProbe: {httpGet: {path: /readyz, port: 8500}, periodSeconds: 2}
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/waypost}
+            - {name: tmp, mountPath: /tmp}
+            - {name: secret, mountPath: /etc/waypost, readOnly: true}
+            {{- if $etcd.tlsSecret }}
+            - {name: etcd, mountPath: /etc/etcd, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "waypost.secretVolume" . | nindent 8 }}
+        - {name: tmp, emptyDir: {}}
+        {{- if $etcd.tlsSecret }}
+        - {name: etcd, secret: {secretName: {{ quote $etcd.tlsSecret }}, defaultMode: 288}}
+        {{- end }}
+  {{- if $etcd.endpoints }}
+        - {name: data, emptyDir: {}}
+  {{- else }}
+  # A removed member cannot rejoin with its old data.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ .Values.storage.size }} }}
+  {{- end }}
