@@ -146,7 +146,7 @@ class Progress:
         if not has_instance:
             return f"Version {version} has no healthy instance."
         if finding is not None:
-            return f"One consumer reports that {version} is worse. Waiting for the others' reports."
+            return f"One consumer reports that {version} is worse. Checking whether others agree."
         if not self._comparison.calls() and elapsed_s >= _HEARD_ALL_S:
             return "No consumer reports traffic. Only Waypost's Python clients send reports."
         if not is_held:
