@@ -69,6 +69,7 @@ STAGES = (
             "server/api/xds/test_server.py",
             "server/pki",
             "server/registry/test_history.py",
+            "server/registry/test_workload_logins.py",
         ),
         # The first case expects the wording of a newer click, and the second needs the MCP SDK.
         keywords="not polcy and not hook_admits_own_hosts",

@@ -41,7 +41,8 @@ _MODES: Final = {
 }
 
 
-def _grant(name: str, help_text: str, metavar: str = "SERVICE") -> Callable[[_F], _F]:
+def grant_option(name: str, help_text: str, metavar: str = "SERVICE") -> Callable[[_F], _F]:
+    """Return a repeatable option that lists the names for one grant."""
     return click.option(f"--{name}", multiple=True, metavar=metavar, help=help_text)
 
 
@@ -56,16 +57,18 @@ _token_file = click.option(
 
 @click.command(short_help="Create an identity and print its token.")
 @click.argument("name", required=False)
-@_grant("register", "Allow registering this service. A pattern such as 'test-*' matches by prefix.")
-@_grant("resolve", "Allow resolving this service. Use '*' for all services.")
-@_grant("operate", "Allow draining and removing any instance of this service.")
-@_grant(
+@grant_option(
+    "register", "Allow registering this service. A pattern such as 'test-*' matches by prefix."
+)
+@grant_option("resolve", "Allow resolving this service. Use '*' for all services.")
+@grant_option("operate", "Allow draining and removing any instance of this service.")
+@grant_option(
     "keys",
     "Allow reading, writing and locking this key. A prefix such as 'ci/' covers all keys under it.",
     "KEY",
 )
-@_grant("keys-read", "Allow reading this key.", "KEY")
-@_grant("agent", "Allow running 'waypost agent' for the machine with this name.", "MACHINE")
+@grant_option("keys-read", "Allow reading this key.", "KEY")
+@grant_option("agent", "Allow running 'waypost agent' for the machine with this name.", "MACHINE")
 @click.option(
     "--viewer",
     is_flag=True,

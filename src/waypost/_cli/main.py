@@ -43,6 +43,7 @@ COMMANDS: Final = {
     "allow": "waypost._cli.allow:allow",
     "rotate": "waypost._cli.allow:rotate",
     "revoke": "waypost._cli.allow:revoke",
+    "trust": "waypost._cli.trust:trust",
     "secure": "waypost._cli.allow:secure",
     "ca": "waypost._cli.ca:ca",
     "audit": "waypost._cli.audit:audit",

@@ -333,7 +333,7 @@ class Channel:
         connection.on_going = connection.on_silent = self.leave
         self._failover.moved(connection.address)
         self._learn(connection)
-        self._warn_of_end(connection.welcome.token_left_ms)
+        self._warn_of_end(0 if self.identity.login.token else connection.welcome.token_left_ms)
         self._has_connected = True
         self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)

@@ -23,7 +23,8 @@ import secrets
 import socket
 import weakref
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Final, cast
 
 import msgspec
@@ -31,6 +32,7 @@ import msgspec
 from waypost import __version__
 from waypost._client.forks import after_fork
 from waypost._client.host_names import server_names
+from waypost._client.login import Login
 from waypost._client.node_tls import SlowHandshake, connect_to_node
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
@@ -43,6 +45,7 @@ from waypost.errors import (
     Overloaded,
     ProtocolViolation,
     TooStale,
+    Unauthenticated,
     Unavailable,
     WaypostError,
     with_cause,
@@ -107,12 +110,13 @@ class ClientOrigin:
     even on another connection.
     """
 
-    __slots__ = ("_last_id", "client", "registry")
+    __slots__ = ("_last_id", "client", "login", "registry")
 
     def __init__(self, registry: ConnectionString | None = None) -> None:
         """Generate a client id. ``registry`` provides the token to authenticate with, if any."""
         self.client = secrets.token_urlsafe(12)
         self.registry = registry
+        self.login = Login()
         self._last_id = 0
 
     def next_id(self) -> int:
@@ -478,6 +482,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     """
     registry = None if origin.registry is None else origin.registry.present()
     token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
+    jwt_file = None if registry is None else registry.jwt_file
     connection = Connection(address, origin)
     tls_began = asyncio.Event()
     if fingerprint:
@@ -486,8 +491,10 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
             await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
-            hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
-            body = await connection.start_request(wire.HELLO, wire.encode(hello))
+            if jwt_file is None:
+                body = await _say_hello(connection, origin, token)
+            else:
+                body = await _log_in(connection, origin, jwt_file)
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
         is_connected = connection.is_open or tls_began.is_set()
@@ -505,7 +512,25 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         connection.abort("connection attempt aborted")
         raise
     connection.keep_alive()
+    if jwt_file is not None:
+        origin.login.renew_on(connection, jwt_file)
     return connection
+
+
+async def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -> bytes:
+    hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
+    return await connection.start_request(wire.HELLO, wire.encode(hello))
+
+
+async def _log_in(connection: Connection, origin: ClientOrigin, jwt_file: Path) -> bytes:
+    """Perform the handshake with the token of an earlier login, or else with a new token."""
+    # A login may need a quorum and the issuer, but an earlier token needs neither.
+    if origin.login.token:
+        with suppress(Unauthenticated):
+            return await _say_hello(connection, origin, origin.login.token)
+        origin.login.token = ""
+    await origin.login.log_in(connection, jwt_file)
+    return await _say_hello(connection, origin, origin.login.token)
 
 
 def error_of(fault: wire.Fault) -> WaypostError:

@@ -19,6 +19,7 @@ import msgspec
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import NEWEST, V3
 from waypost.model import Attachment, Health, Instance, InstanceId, Revision, ServiceName, SessionId
 
@@ -466,6 +467,31 @@ class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):
     nonce: int
 
 
+class PutTrustRule(msgspec.Struct, frozen=True, array_like=True, tag=57, gc=False):
+    """Add a trust rule. The command returns 1, or 0 if the same rule exists."""
+
+    trust_rule: TrustRule
+
+
+class DropTrustRule(msgspec.Struct, frozen=True, array_like=True, tag=58, gc=False):
+    """Remove a trust rule and the tokens that it issued. The command returns 0."""
+
+    name: str
+
+
+class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
+    """Store the token of a workload whose JWT a node has verified. The command returns 0."""
+
+    name: str
+    subject: str
+    rule: TrustRule
+    """The rule that accepted the JWT. The command is rejected if the rule has changed since."""
+    grants: Grants
+    sha256: bytes
+    until_ms: int
+    address: str
+
+
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Enable or disable permission checks for clients. The command returns 0."""
 
@@ -584,7 +610,16 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """
 
 
-IdentityCommand = PutIdentity | AddCredential | RevokeIdentity | ExpireCredentials | SetAccess
+IdentityCommand = (
+    PutIdentity
+    | AddCredential
+    | RevokeIdentity
+    | ExpireCredentials
+    | SetAccess
+    | PutTrustRule
+    | DropTrustRule
+    | LogIn
+)
 TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 Command = (
@@ -611,6 +646,9 @@ Command = (
     | ActFor
 )
 SINCE_VERSION: Final[dict[type, int]] = {
+    PutTrustRule: V3,
+    DropTrustRule: V3,
+    LogIn: V3,
     LogOut: V3,
     ReportSilence: V3,
     Override: V3,

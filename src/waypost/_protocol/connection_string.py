@@ -3,6 +3,7 @@
 The following forms are accepted:
 
     wpt_...@10.0.0.1:8300,10.0.0.2:8300#f00d...    a token, addresses and a fingerprint
+    jwt:/run/token@10.0.0.1:8300#f00d...           a file with a JWT to log in with
     @/run/secrets/waypost                          a file that contains a connection string
     10.0.0.1:8300                                  addresses only
 
@@ -23,6 +24,7 @@ from waypost._protocol.static_instances import is_static
 from waypost.errors import Invalid, Unavailable
 
 _SCHEME: Final = "waypost://"
+_JWT: Final = "jwt:"
 _VARIABLE: Final = "WAYPOST="
 """The prefix that 'waypost allow' prints before a connection string.
 
@@ -44,6 +46,8 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     If a fingerprint is set, the client connects only to nodes whose certificate matches the
     fingerprint.
     """
+    jwt_file: Path | None = None
+    """The file with the JWT that the client exchanges for a token, or None."""
     file: Path | None = None
     """The file from which the connection string was loaded, or None if it was passed directly."""
 
@@ -110,7 +114,10 @@ def _parse(text: str) -> ConnectionString:
             field="address",
         )
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
-    if at:
+    jwt_file = None
+    if token.startswith(_JWT):
+        jwt_file, token = Path(token.removeprefix(_JWT)), ""
+    elif at:
         try:
             validate_token(token)
         except Invalid:
@@ -134,6 +141,15 @@ def _parse(text: str) -> ConnectionString:
             "connection string.",
             field="address",
         )
+    if jwt_file is not None and not fingerprint:
+        raise Invalid(
+            "A JWT is sent only to a verified registry. Append '#' and the fingerprint that "
+            "'waypost trust add' printed.",
+            field="address",
+        )
     return ConnectionString(
-        addresses=parse_addresses(addresses), token=token, fingerprint=fingerprint
+        addresses=parse_addresses(addresses),
+        token=token,
+        fingerprint=fingerprint,
+        jwt_file=jwt_file,
     )

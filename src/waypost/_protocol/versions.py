@@ -37,6 +37,7 @@ Its rules are:
 - ``SetRouting`` commands store routing rules, and snapshots keep the rules and their history.
 - Identities can have the ``agent`` grant, and nodes leave the checks of an agent to that agent.
 - Identities can have the ``viewer`` grant, and ``LogOut`` commands end console sessions.
+- Trust rules let workloads log in with a JWT (``LogIn``), and snapshots keep the rules.
 - Cluster time also counts leader changes and downtime, so snapshots store the leader's wall clock.
 """
 NEWEST: Final = V3

@@ -18,6 +18,7 @@ from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import Build
 from waypost.model import (
     PLAIN_QUERY,
@@ -96,6 +97,11 @@ AGENT_TUNNEL: Final = 28
 """The frame kind that an agent sends instead of ``HELLO`` to switch the connection to HTTP/1.1.
 
 The body is ``AgentTunnel``. The agent sends its first HTTP request after the response.
+"""
+LOGIN: Final = 29
+"""The frame kind that exchanges a JWT for a token. It may precede ``HELLO``.
+
+The body is the JWT, and the response is a ``PIECE`` frame with a ``LoginToken``.
 """
 TRAFFIC: Final = 30
 """The frame kind with which a consumer reports its attempts, if ``Welcome.traffic_ms`` is set.
@@ -228,6 +234,15 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The host at which other machines reach the node, if the client connects over loopback."""
     traffic_ms: int = 0
     """The interval between traffic reports, or 0 if the node does not accept them."""
+
+
+class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The response to a ``LOGIN`` frame."""
+
+    token: str
+    left_ms: int
+    """The time until the token expires."""
+    identity: str
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -688,6 +703,8 @@ AccessOperation = Literal[
     "invite",
     "rotate-secret",
     "finish-rotation",
+    "trust",
+    "distrust",
 ]
 """The access control operations.
 
@@ -731,6 +748,8 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the ``secure`` operation may send the cluster secret in plaintext to nodes that do
     not have it yet.
     """
+    rule: TrustRule | None = None
+    """The rule that the ``trust`` operation adds."""
 
 
 class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -763,6 +782,8 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The nodes that received the cluster secret as a result of this request."""
     addresses: tuple[str, ...] = ()
     """The addresses at which other machines can reach the nodes."""
+    rules: list[TrustRule] = []
+    """The trust rules, sorted by name."""
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -796,6 +817,7 @@ def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
 encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
 decode_welcome = msgspec.msgpack.Decoder(Welcome).decode
+decode_login_token = msgspec.msgpack.Decoder(LoginToken).decode
 decode_write = msgspec.msgpack.Decoder(list[ClientCommand]).decode
 decode_attach = msgspec.msgpack.Decoder(AttachSession).decode
 decode_text = msgspec.msgpack.Decoder(str).decode

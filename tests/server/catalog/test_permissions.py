@@ -23,10 +23,12 @@ from waypost._protocol.commands import (
     DropCheck,
     DropKey,
     DropNode,
+    DropTrustRule,
     Expire,
     ExpireCredentials,
     FinishRotation,
     FireEvent,
+    LogIn,
     LogOut,
     OnCheck,
     OnNode,
@@ -40,6 +42,7 @@ from waypost._protocol.commands import (
     PutInvite,
     PutKey,
     PutNode,
+    PutTrustRule,
     RaiseVersion,
     ReadKey,
     ReapCheck,
@@ -60,6 +63,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import ANYONE, Grants, Identity, covers, covers_all
+from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog.permissions import lock_session_id_of, may, may_request, session_of
 from waypost.model import Attachment, Instance
 
@@ -68,6 +72,7 @@ OWN = session_of("me", "s")
 LOCK_SESSION = lock_session_id_of("me", b"0123456789")
 ANYTHING = "any registered"
 """Stands for an identity that has a token, whatever it may do."""
+RULE = TrustRule("prod", "https://issuer", "waypost", "me", Grants())
 CHECK = Check("c", "ttl", ttl_ms=1_000)
 
 COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
@@ -111,6 +116,9 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
     AddCredential: (AddCredential("ann", b"", 0), set()),
     RevokeIdentity: (RevokeIdentity("ann"), set()),
+    PutTrustRule: (PutTrustRule(RULE), set()),
+    DropTrustRule: (DropTrustRule("prod"), set()),
+    LogIn: (LogIn("me", "me", RULE, Grants(), b"", 1, ""), set()),
     SetAccess: (SetAccess(False), set()),
     RaiseVersion: (RaiseVersion(2), set()),
     Secure: (Secure("f"), set()),
@@ -138,6 +146,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.ACCESS: set(),
     wire.AUDIT: set(),
     wire.SIGHTINGS: set(),
+    wire.LOGIN: {ANYTHING},
     # What these tell is filtered, is the connection's own, or is asked for command by command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
     **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},

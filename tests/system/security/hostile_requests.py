@@ -413,6 +413,7 @@ NATIVE: dict[int, list[object]] = {
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],
+    wire.LOGIN: ["e30.e30.", TEXT],
     wire.PING: [None],
     wire.PONG: [None],
     wire.CLUSTER: [wire.ClusterRequest("status")],

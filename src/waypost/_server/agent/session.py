@@ -143,9 +143,12 @@ class AgentSession:
     def _open_tunnels(self, connection: Connection) -> None:
         with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
             self._registry = self._registry.present()
-        hello = wire.AgentTunnel(self.name, self.address, self._registry.token)
-        self.tunnels = Tunnels(connection.address, self._registry.fingerprint, hello)
+        self.tunnels = Tunnels(connection.address, self._registry.fingerprint, self._hello)
         self._notify()
+
+    def _hello(self) -> wire.AgentTunnel:
+        token = self._registry.token or self._channel.identity.login.token
+        return wire.AgentTunnel(self.name, self.address, token)
 
     def _close_tunnels(self) -> None:
         if self.tunnels is not None:

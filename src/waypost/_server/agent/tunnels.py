@@ -6,6 +6,7 @@ has a minimal HTTP/1.1 client. Each request in progress has its own connection.
 """
 
 import asyncio
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final, cast
 
@@ -52,7 +53,10 @@ class Request(msgspec.Struct, frozen=True):
 class Tunnels:
     """A pool of HTTP connections to one node."""
 
-    def __init__(self, address: Address, fingerprint: str, hello: wire.AgentTunnel) -> None:
+    def __init__(
+        self, address: Address, fingerprint: str, hello: Callable[[], wire.AgentTunnel]
+    ) -> None:
+        """``hello`` returns the first frame, whose token changes when the agent renews a login."""
         self._address = address
         self._fingerprint = fingerprint
         self._hello = hello
@@ -96,7 +100,8 @@ class Tunnels:
     def _take_idle(self) -> "_Tunnel | None":
         while self._idle:
             tunnel = self._idle.pop()
-            if tunnel.is_open and asyncio.get_running_loop().time() - tunnel.used_s < IDLE_S:
+            is_recent = asyncio.get_running_loop().time() - tunnel.used_s < IDLE_S
+            if tunnel.is_open and is_recent and tunnel.hello == self._hello():
                 return tunnel
             tunnel.abort()
         return None
@@ -106,7 +111,8 @@ class Tunnels:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_PATIENCE):
                 addresses = await server_names().resolve(self._address.host)
                 await connect_to_node(tunnel, addresses, self._address.port, self._fingerprint)
-                await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(self._hello)))
+                tunnel.hello = self._hello()
+                await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(tunnel.hello)))
         except (OSError, WaypostError) as error:
             why = str(error) or "no response"
             raise NotSent(f"Cannot connect to the node at {self._address} ({why}).") from None
@@ -118,6 +124,7 @@ class _Tunnel(asyncio.Protocol):
     """One connection, which exchanges one native frame and then HTTP messages."""
 
     def __init__(self) -> None:
+        self.hello: wire.AgentTunnel | None = None
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)

@@ -11,6 +11,8 @@ Invariants:
 - An enforced registry without a cluster secret always has an admin with a non-expiring token.
 """
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from waypost._protocol.commands import (
@@ -18,10 +20,13 @@ from waypost._protocol.commands import (
     AddCredential,
     CloseLockSession,
     Detach,
+    DropTrustRule,
     ExpireCredentials,
+    LogIn,
     LogOut,
     Outcome,
     PutIdentity,
+    PutTrustRule,
     Refused,
     RevokeIdentity,
     SetAccess,
@@ -33,6 +38,7 @@ from waypost._protocol.identities import (
     Credential,
     Identity,
 )
+from waypost._protocol.trust_rules import RULES_MAX, rule_name_of
 from waypost._protocol.versions import V3
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
@@ -42,7 +48,10 @@ from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
-from waypost.errors import Invalid, Rejected
+from waypost.errors import Invalid, Rejected, Unauthenticated
+
+_RESERVED_IDENTITIES: Final = 1_000
+"""The number of identities that logins leave free, so that admins can still create some."""
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
@@ -138,7 +147,74 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
             count += len(identity.credentials) - len(left)
             table.put(replace(identity, generation=catalog.next_serial(), credentials=left))
             _changed(catalog)
+    _drop_idle_workloads(catalog)
     return count
+
+
+def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
+    rules, rule = catalog.identities.rules, command.trust_rule
+    if rules.get(rule.name) == rule:
+        return 0
+    if rule.name in rules:
+        return Refused(
+            Rejected.code,
+            f"A different trust rule named {rule.name!r} already exists. Remove it first.",
+        )
+    if len(rules) >= RULES_MAX:
+        return Refused(
+            Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
+        )
+    rules[rule.name] = rule
+    _changed(catalog)
+    return 1
+
+
+def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
+    table = catalog.identities
+    if table.rules.pop(command.name, None) is None:
+        return Refused(
+            Rejected.code,
+            f"The trust rule {command.name!r} does not exist. Run 'waypost trust list'.",
+        )
+    for identity in list(table.by_name.values()):
+        if rule_name_of(identity.name) == command.name:
+            table.put(replace(identity, generation=catalog.next_serial(), credentials=()))
+    _drop_idle_workloads(catalog)
+    _changed(catalog)
+    return 0
+
+
+def log_in(catalog: Catalog, command: LogIn) -> Outcome:
+    table, name = catalog.identities, command.name
+    if table.rules.get(command.rule.name) != command.rule:
+        return Refused(Unauthenticated.code, "The trust rule was removed during the login.")
+    if table.by_token_hash.get(command.sha256) == name:
+        return 0
+    if refused := _duplicate_token(catalog, command.sha256):
+        return refused
+    before = table.by_name.get(name)
+    if before is None and len(table.by_name) >= IDENTITIES_MAX - _RESERVED_IDENTITIES:
+        return Refused(
+            Rejected.code, "There are too many identities for a login. Revoke unused identities."
+        )
+    older = () if before is None else before.credentials[-(CREDENTIALS_MAX - 1) :]
+    # A renewal keeps the generation, so that it does not disturb the identity's other writes.
+    generation = before.generation if before and older else catalog.next_serial()
+    credentials = (*older, Credential(command.sha256, command.until_ms))
+    table.put(Identity(name, command.grants, generation, credentials))
+    table.revision = catalog.revision
+    table.recount()
+    author = ActFor(name, generation, catalog.services.author.protocol, command.address)
+    catalog.applied.attributed.append((author, [command], [0]))
+    return 0
+
+
+def _drop_idle_workloads(catalog: Catalog) -> None:
+    """Delete the identities of workloads that have no token left and own nothing."""
+    table = catalog.identities
+    for name, identity in list(table.by_name.items()):
+        if not identity.credentials and rule_name_of(name) and not catalog.owners.owns_any(name):
+            table.drop(name)
 
 
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:

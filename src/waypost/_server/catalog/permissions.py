@@ -44,6 +44,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
+from waypost._protocol.trust_rules import rule_name_of
 from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name
 
@@ -136,6 +137,12 @@ def denied(identity: Identity, what: str) -> OperationDenied:
     """Build the error for a forbidden operation. ``what`` is a verb phrase, such as "drain 'a'"."""
     if identity.name in WITHOUT_TOKEN:
         return OperationDenied(what, f"The registry requires a token to {what}. {NEEDS_TOKEN}")
+    if rule := rule_name_of(identity.name):
+        return OperationDenied(
+            what,
+            f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it in "
+            f"the trust rule {rule!r}.",
+        )
     return OperationDenied(
         what,
         f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
@@ -403,6 +410,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.DETACH: _always,
     # These requests need no grant, because they only concern the connection and its open watches.
     wire.HELLO: _always,
+    wire.LOGIN: _always,
     wire.UNWATCH: _always,
     wire.SEEN: _always,
     wire.CHOICE: _always,

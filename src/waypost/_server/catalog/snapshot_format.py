@@ -23,6 +23,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     19 Access   [19, revision, whether grants are enforced, identities, trust, owned resources]
     20 Identity [20, [identity, ...]]
     40 Logouts  [40, [[identity name, [[end of console session, nonce], ...]], ...]]
+    41 Trusted  [41, [trust rule, ...]]
     21 Owned    [21, [[resource, quota usage], ...]]
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
@@ -37,7 +38,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
 The frames appear in this order:
 
 1. One Head, which contains the counts that the loader uses to verify completeness, and Version.
-2. Access, Identity, Logouts and Owned.
+2. Access, Identity, Logouts, Trusted and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
@@ -69,6 +70,7 @@ from waypost._protocol.commands import Outcome, Refused
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import NEWEST, V1
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
@@ -267,6 +269,10 @@ class _Logouts(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
     rows: list[tuple[str, tuple[ConsoleSession, ...]]]
 
 
+class _Trusted(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
+    rules: list[TrustRule]
+
+
 class _HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     block: Block
 
@@ -286,7 +292,7 @@ _CheckFrame = (
     _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
-_AccessFrame = _Access | _Identities | _Logouts | _Owned
+_AccessFrame = _Access | _Identities | _Logouts | _Trusted | _Owned
 _Payload = (
     _SnapshotHead
     | _Sessions
@@ -447,6 +453,7 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
         [head],
         map(_Identities, _batches(identities)),
         map(_Logouts, _batches(table.logouts.copy().items())),
+        map(_Trusted, _batches(list(table.rules.values()))),
         map(_Owned, _batches(owned.items())),
     )
 
@@ -649,6 +656,8 @@ class _Loader:
                     catalog.identities.put(identity)
             case _Logouts():
                 catalog.identities.logouts.update(payload.rows)
+            case _Trusted():
+                catalog.identities.rules.update((rule.name, rule) for rule in payload.rules)
             case _Owned():
                 for thing, share in payload.rows:
                     catalog.owners.put(thing, share)

@@ -88,6 +88,7 @@ def restore(
     catalog.trust = Trust(is_secured=catalog.trust.is_secured)
     identities = catalog.identities
     if revoke_all:
+        identities.rules.clear()
         for identity in list(identities.by_name.values()):
             identities.put(msgspec.structs.replace(identity, credentials=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")

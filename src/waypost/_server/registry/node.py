@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
@@ -327,13 +328,15 @@ class Node:
     def tokens_left_ms(self) -> dict[str, int]:
         """Return the milliseconds until the last token of each identity expires.
 
-        Identities that have a token without an expiration time are omitted.
+        Identities that have a token without an expiration time are omitted, and so are workloads,
+        which renew their tokens themselves.
         """
         table = self.catalog.identities
         return {
             name: self.left_ms(max(credential.until_ms for credential in identity.credentials))
             for name, identity in (table.by_name.items() if table.next_end_ms else ())
             if identity.credentials
+            and not rule_name_of(name)
             and all(credential.until_ms for credential in identity.credentials)
         }
 

@@ -419,7 +419,8 @@ class Kubernetes(Server):
             "--bind-address=127.0.0.1 --advertise-address=127.0.0.1 --cert-dir=. "
             "--endpoint-reconciler-type=none --token-auth-file=tokens.csv "
             "--service-account-key-file=key --service-account-signing-key-file=key "
-            "--service-account-issuer=test --service-cluster-ip-range=10.96.0.0/24,fd00:96::/112"
+            f"--service-account-issuer=https://127.0.0.1:{self.port} "
+            "--service-cluster-ip-range=10.96.0.0/24,fd00:96::/112"
         )
         return [self.binary, *options.split()]
 

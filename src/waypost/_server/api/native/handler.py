@@ -47,6 +47,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import SEVERITIES, CheckState, validate_checks
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
 from waypost._server.api.native.backup import Backup
@@ -145,6 +146,8 @@ _PER_SERVICE_REQUESTS: Final = (
 
 The name is in the request body, so these requests are checked after the body has been decoded.
 """
+_FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, peer_frames.INVITED)
+"""The request kinds that are allowed before the handshake is done."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -209,7 +212,7 @@ class RequestHandler:
 
     def take(self, kind: int, frame_id: int, body: bytes) -> None:
         """Handle one frame. Raise ``ProtocolViolation`` if the connection must be closed."""
-        if not self.is_handshake_done and kind not in (wire.HELLO, peer_frames.INVITED):
+        if not self.is_handshake_done and kind not in _FIRST_REQUESTS:
             raise ProtocolViolation(
                 "The first frame must be HELLO. Complete the handshake before sending requests."
             )
@@ -465,6 +468,8 @@ class RequestHandler:
                 self._respond_later(frame_id, wire.PIECE, take, len(body))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
+            case wire.LOGIN:
+                self._log_in(frame_id, wire.decode_text(body))
             case wire.BACKUP:
                 what = wire.decode_text(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._backup.read(what))
@@ -622,6 +627,21 @@ class RequestHandler:
             self._node.traffic.interval_ms if hello.traffic else 0,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
+
+    def _log_in(self, frame_id: int, text: str) -> None:
+        """Exchange a JWT for a token, and keep the connection open until that token expires."""
+
+        async def respond() -> wire.LoginToken:
+            issued = await self._registry.workload_logins.log_in(text, self._connection.client_info)
+            principal = self._principal
+            if principal is not None and principal.identity.name == issued.identity:
+                principal.sha256 = sha256_of(issued.token)
+                self.reconsider()
+            return issued
+
+        if self._tasks and not self.is_handshake_done:
+            raise ProtocolViolation("A request is in progress. Wait for its response first.")
+        self._respond_later(frame_id, wire.PIECE, respond, len(text))
 
     def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
         """Handle a request from an invited node to join the cluster.

@@ -7,9 +7,12 @@ from waypost._protocol.commands import (
     ActFor,
     AddCredential,
     Command,
+    DropTrustRule,
     Expire,
     ExpireCredentials,
+    LogIn,
     PutIdentity,
+    PutTrustRule,
     RaiseVersion,
     ReapCheck,
     Refused,
@@ -22,6 +25,7 @@ from waypost._protocol.commands import (
     Sweep,
 )
 from waypost._protocol.identities import OPERATOR, Identity
+from waypost._protocol.trust_rules import TrustRule
 from waypost.errors import Denied
 from waypost.model import Revision
 
@@ -33,13 +37,16 @@ _INTERNAL_COMMANDS: Final = frozenset(
         ReportSilence,
         ReapCheck,
         ReportCheck,
+        LogIn,
         ExpireCredentials,
         RaiseVersion,
         SetRouting,
     )
 )
 """The commands that nodes issue internally, without an identity."""
-_ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
+_ADMIN_COMMANDS: Final = frozenset(
+    (PutIdentity, AddCredential, RevokeIdentity, SetAccess, PutTrustRule, DropTrustRule)
+)
 LOGOUTS_MAX: Final = 32
 """The number of logouts that are remembered per identity. A person needs fewer in one day.
 
@@ -63,11 +70,13 @@ class IdentityTable:
         "logouts",
         "next_end_ms",
         "revision",
+        "rules",
     )
 
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}
+        self.rules: dict[str, TrustRule] = {}
         self.is_enforced = False
         self.revision: Revision = 0
         """The revision of the latest change, or 0 if no identity has ever existed."""

@@ -61,6 +61,9 @@ class OwnerTable:
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
 
+    def owns_any(self, name: str) -> bool:
+        return bool(self._things.get(name))
+
     def put(self, thing: Thing, share: Share) -> None:
         self.release(thing)
         total = self.totals[share.owner] = self.total_of(share.owner)

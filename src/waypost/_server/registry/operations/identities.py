@@ -10,9 +10,11 @@ from typing import Final
 from waypost._protocol.commands import (
     AddCredential,
     Command,
+    DropTrustRule,
     FinishRotation,
     PutIdentity,
     PutInvite,
+    PutTrustRule,
     Reopen,
     RevokeIdentity,
     Secure,
@@ -26,6 +28,7 @@ from waypost._protocol.identities import (
     validate_grants,
     validate_identity_name,
 )
+from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
 from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
@@ -70,6 +73,10 @@ class IdentityOperations:
                 await self._step_back()
             case "invite" | "rotate-secret" | "finish-rotation":
                 sent_to = await self._change_trust(request)
+            case "trust":
+                outcome = await self._trust(request.rule)
+            case "distrust":
+                await self._commit(DropTrustRule(request.name))
             case "allow" | "rotate" | "revoke":
                 outcome = await self._commit(
                     _command_of(request, has_operators=bool(node.fingerprint))
@@ -90,6 +97,7 @@ class IdentityOperations:
             node.catalog.mode,
             sent_to,
             node.native_addresses or tuple(filter(None, [node.settings.address])),
+            [rule for _, rule in sorted(table.rules.items())],
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
@@ -106,6 +114,17 @@ class IdentityOperations:
             )
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         return trail.access_log(since) if of_this_node else trail.lines(since)
+
+    async def _trust(self, rule: TrustRule | None) -> int:
+        if rule is None:
+            raise Invalid("The request has no trust rule. Set the field 'rule'.", field="rule")
+        validate_trust_rule(rule)
+        if self._node.catalog.mode == "open" or not self._node.fingerprint:
+            raise Rejected("Trust rules need a secured registry. Run 'waypost secure' first.")
+        # Otherwise, an admin could make the nodes send any file, such as the secret, to any host.
+        if rule.token_file:
+            _require_operator("make the nodes send a file to an issuer")
+        return await self._commit(PutTrustRule(rule))
 
     # Changing the security mode
 
@@ -218,7 +237,8 @@ def _ends_implied(request: AccessRequest) -> bool:
 
 def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     """Validate an allow, rotate or revoke request and convert it to a command."""
-    validate_identity_name(request.name)
+    if request.operation != "revoke" or not rule_name_of(request.name):
+        validate_identity_name(request.name)
     if _ends_implied(request):
         return PutIdentity(request.name, Grants(), b"", replaces=True)
     if request.operation == "revoke":

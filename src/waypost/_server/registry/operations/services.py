@@ -70,6 +70,7 @@ from waypost._server.registry.operations.overrides import OverrideOperations
 from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.operations.rollouts import RolloutOperations
 from waypost._server.registry.operations.routing import RoutingOperations
+from waypost._server.registry.operations.workload_logins import WorkloadLogins
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
@@ -132,6 +133,7 @@ class NodeRegistry:
             self._metrics.append(sites.metrics)
         self.identities = IdentityOperations(node, self.write)
         self.logins = Logins(node, self.write)
+        self.workload_logins = WorkloadLogins(node, partial(write_for, node, None))
         checks = CheckOperations(node, self.write, self._dialer.allowed)
         self.checks_from = checks.checks_from
         self.put_check = checks.put_check

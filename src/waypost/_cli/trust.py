@@ -1,0 +1,135 @@
+"""The ``waypost trust`` commands, which let workloads log in with a JWT."""
+
+import click
+import msgspec
+
+from waypost._cli import exits, output
+from waypost._cli.allow import connection_string_for, grant_option
+from waypost._cli.client_calls import run
+from waypost._cli.options import duration, json_option, server_option
+from waypost._cli.terminal import echo
+from waypost._client.admin import request_access
+from waypost._protocol.identities import Grants, grants_text
+from waypost._protocol.trust_rules import LIFETIME_MS, TrustRule
+from waypost._protocol.wire import AccessRequest
+
+
+@click.group(short_help="Let workloads log in with their platform's identity.")
+def trust() -> None:
+    """Manage the rules by which workloads log in with a JWT, such as a service account token."""
+
+
+@trust.command(short_help="Add a trust rule.")
+@click.argument("name")
+@click.option("--issuer", required=True, metavar="URL", help="The required 'iss' claim.")
+@click.option("--audience", required=True, metavar="TEXT", help="The required 'aud' claim.")
+@click.option(
+    "--subject",
+    required=True,
+    metavar="TEXT",
+    help="The required 'sub' claim. '{name}' matches one segment, and the grants can use it.",
+)
+@grant_option("register", "Allow registering this service.")
+@grant_option("resolve", "Allow resolving this service. The default is all services.")
+@grant_option("operate", "Allow draining and removing any instance of this service.")
+@grant_option("keys", "Allow reading, writing and locking this key or prefix.", "KEY")
+@grant_option("keys-read", "Allow reading this key or prefix.", "KEY")
+@grant_option("agent", "Allow running 'waypost agent' for this machine.", "MACHINE")
+@click.option(
+    "--lifetime",
+    type=duration,
+    default=f"{LIFETIME_MS // 60_000}m",
+    show_default=True,
+    metavar="TIME",
+    help="The longest time that a token stays valid after its login.",
+)
+@click.option(
+    "--jwks-file",
+    default="",
+    metavar="FILE",
+    help="Read the issuer's keys from FILE on each node instead of requesting them.",
+)
+@click.option(
+    "--issuer-ca-file",
+    default="",
+    metavar="FILE",
+    help="Verify the issuer with the CA in FILE on each node.",
+)
+@click.option(
+    "--issuer-token-file",
+    default="",
+    metavar="FILE",
+    help="Send the bearer token in FILE on each node to the issuer, as Kubernetes requires.",
+)
+@server_option
+@json_option
+def add(
+    name: str,
+    issuer: str,
+    audience: str,
+    subject: str,
+    register: tuple[str, ...],
+    resolve: tuple[str, ...],
+    operate: tuple[str, ...],
+    keys: tuple[str, ...],
+    keys_read: tuple[str, ...],
+    agent: tuple[str, ...],
+    lifetime: float,
+    jwks_file: str,
+    issuer_ca_file: str,
+    issuer_token_file: str,
+    server: str,
+) -> int | None:
+    """Add the trust rule NAME, and print the connection string for its workloads."""
+    grants = Grants(register, resolve or ("*",), operate, keys, keys_read, agent=agent)
+    files = jwks_file, issuer_ca_file, issuer_token_file
+    rule = TrustRule(name, issuer, audience, subject, grants, round(lifetime * 1000), *files)
+    return run(_add(server, rule), f"add the trust rule {name}", server)
+
+
+@trust.command("list", short_help="List the trust rules.")
+@server_option
+@json_option
+def list_rules(server: str) -> int | None:
+    """List the trust rules in the order in which a login tries them."""
+    return run(_list(server), "list the trust rules", server)
+
+
+@trust.command(short_help="Remove a trust rule.")
+@click.argument("name")
+@server_option
+@json_option
+def remove(name: str, server: str) -> int | None:
+    """Remove the trust rule NAME, and disconnect the workloads that logged in with it."""
+    return run(_remove(server, name), f"remove the trust rule {name}", server)
+
+
+async def _add(server: str, rule: TrustRule) -> int:
+    state = await request_access(server, AccessRequest("trust", rule.name, rule=rule))
+    text = connection_string_for("jwt:FILE", server, state)
+    if output.is_for_people():
+        echo(f"Workloads of rule {rule.name} whose JWT is in FILE connect with WAYPOST={text}")
+    else:
+        event = "trusted" if state.outcome else "unchanged"
+        output.print_json({"event": event, "name": rule.name, "waypost": text})
+    return exits.OK
+
+
+async def _list(server: str) -> int:
+    rules = (await request_access(server, AccessRequest("list"))).rules
+    if output.is_for_people():
+        rows = [[r.name, r.issuer, r.audience, r.subject, grants_text(r.grants)] for r in rules]
+        output.print_table(("NAME", "ISSUER", "AUDIENCE", "SUBJECT", "PERMISSIONS"), rows, "")
+    else:
+        asdict = msgspec.structs.asdict
+        output.print_json({"rules": [asdict(r) | {"grants": asdict(r.grants)} for r in rules]})
+    return exits.OK
+
+
+async def _remove(server: str, name: str) -> int:
+    await request_access(server, AccessRequest("distrust", name))
+    if output.is_for_people():
+        echo(f"Removed the trust rule {name}.")
+    else:
+        output.print_json({"event": "removed", "name": name})
+    return exits.OK

@@ -1,0 +1,68 @@
+"""Log in with the JWT in a file, and renew the resulting token before it expires."""
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from waypost._client.rng import random
+from waypost._protocol import wire
+from waypost.errors import Unauthenticated, WaypostError
+
+if TYPE_CHECKING:
+    from waypost._client.connection import Connection
+
+log = logging.getLogger("waypost.client")
+
+RETRY_MIN_S: Final = 0.5
+"""The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
+
+
+class Login:
+    """The token that a client has received for its JWT."""
+
+    __slots__ = ("_ends_at", "_renewals", "token")
+
+    def __init__(self) -> None:
+        self.token = ""
+        self._ends_at = 0.0
+        self._renewals: set[asyncio.Task[None]] = set()
+
+    async def log_in(self, connection: "Connection", file: Path) -> None:
+        """Exchange the file's current JWT for a token. The node must already be verified."""
+        body = await connection.start_request(wire.LOGIN, wire.encode(_read_jwt(file)))
+        issued = wire.decode_login_token(body)
+        self.token = issued.token
+        self._ends_at = asyncio.get_running_loop().time() + issued.left_ms / 1000
+
+    def renew_on(self, connection: "Connection", file: Path) -> None:
+        """Renew the connection's token until the connection closes."""
+        task = asyncio.create_task(self._renew(connection, file), name="waypost login")
+        self._renewals.add(task)
+        task.add_done_callback(self._renewals.discard)
+        connection.closed.add_done_callback(lambda _: task.cancel())
+
+    async def _renew(self, connection: "Connection", file: Path) -> None:
+        loop, ends_at = asyncio.get_running_loop(), self._ends_at
+        while True:
+            # The jitter keeps replicas, which share a token, from renewing at the same moment.
+            wait_s = max(RETRY_MIN_S, (ends_at - loop.time()) * (0.3 + 0.2 * random()))
+            await asyncio.sleep(wait_s)
+            try:
+                async with asyncio.timeout(max(wait_s, wire.DEADLINE_MS / 1000)):
+                    await self.log_in(connection, file)
+                ends_at = self._ends_at
+            except (WaypostError, TimeoutError, msgspec.MsgspecError) as error:
+                log.warning("Cannot renew the login with %s. %s", file, error)
+
+
+def _read_jwt(file: Path) -> str:
+    try:
+        return file.read_text().strip()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "not a text file"
+        raise Unauthenticated(
+            f"The JWT in {file} cannot be read ({why}). Check the path after 'jwt:'."
+        ) from None

@@ -1,0 +1,102 @@
+"""Exchange the JWT of a workload for a short-lived token.
+
+Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
+in one period receive the same token, which is derived from the cluster secret. Only the first of
+them writes to the log, so the stored state does not grow with the number of replicas or logins.
+"""
+
+import asyncio
+import hmac
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from waypost._protocol.commands import LogIn
+from waypost._protocol.identities import sha256_of, token_of
+from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, grants_for, match_subject
+from waypost._protocol.wire import LoginToken
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.checks import Write
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Unauthenticated, Unavailable
+
+if TYPE_CHECKING:
+    from waypost._server.registry.auth.issuers import Issuer
+
+_PERIODS: Final = 3
+"""The number of periods in a lifetime. An identity can store the tokens of all of them."""
+
+
+class WorkloadLogins:
+    """The logins with a JWT that a node accepts."""
+
+    def __init__(self, node: Node, write: Write) -> None:
+        """``write`` must commit commands as the node itself, without a principal."""
+        self._node = node
+        self._write = write
+        self._issuers: dict[TrustRule, Issuer] = {}
+        self._is_imported = False
+
+    async def log_in(self, text: str, client: ClientInfo) -> LoginToken:
+        """Return a token with the grants of the first rule, by name, that accepts a JWT.
+
+        Raises:
+            Unauthenticated: No rule accepts the JWT, or the connection is not private.
+            Unavailable: The issuer's keys cannot be loaded, or the token cannot be stored.
+        """
+        if client.is_exposed:
+            raise Unauthenticated("A JWT is accepted from other machines only over TLS.")
+        if self._node.is_blank:
+            raise Unavailable("This node has not yet received the catalog. Try another node.")
+        rule, subject, name = await self._verify(text)
+        return await self._issue(rule, subject, name, client)
+
+    async def _verify(self, text: str) -> tuple[TrustRule, str, str]:
+        rules = dict(self._node.catalog.identities.rules)
+        refusal: Unauthenticated | Unavailable = Unauthenticated(
+            "No trust rule matches the issuer and the subject of the JWT. Ask an admin to check "
+            "'waypost trust list'."
+        )
+        if not rules or len(text) > JWT_CHARS_MAX:
+            raise refusal
+        if not self._is_imported:  # The libraries load slowly, and most nodes never need them.
+            await asyncio.to_thread(import_module, "waypost._server.registry.auth.issuers")
+            self._is_imported = True
+        from waypost._server.registry.auth.issuers import Issuer, unverified_claims
+
+        claims = unverified_claims(text)
+        subject = claims.get("sub")
+        self._issuers = {r: each for r, each in self._issuers.items() if rules.get(r.name) == r}
+        for _, rule in sorted(rules.items()):
+            if claims.get("iss") != rule.issuer or not isinstance(subject, str):
+                continue
+            if (name := match_subject(rule, subject)) is None:
+                continue
+            try:
+                await self._issuers.setdefault(rule, Issuer(rule, self._node.clock)).verify(text)
+            except (Unauthenticated, Unavailable) as error:
+                refusal = error  # Two clusters can use the same issuer name with different keys.
+            else:
+                return rule, subject, name
+        raise refusal
+
+    async def _issue(
+        self, rule: TrustRule, subject: str, name: str, client: ClientInfo
+    ) -> LoginToken:
+        node, identity = self._node, f"{name}@{rule.name}"
+        if not node.operator_keys:
+            raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
+        period_ms = rule.lifetime_ms // _PERIODS
+        until_ms = (node.writes.cluster_ms(node.clock()) // period_ms + _PERIODS) * period_ms
+        # The rule is part of the input, so the holder of a removed rule's token gains nothing from
+        # a different rule with the same name.
+        message = f"workload token {identity} {until_ms} {rule!r}".encode()
+        token = token_of(hmac.digest(node.operator_keys[0], message, "sha256"))
+        if sha256_of(token) not in node.catalog.identities.by_token_hash:
+            grants = grants_for(rule, name)
+            command = LogIn(
+                identity, subject, rule, grants, sha256_of(token), until_ms, client.address
+            )
+            unwrap((await self._write([command])).outcomes[0])
+        client.note("jwt-log-in", subject, by=identity)
+        return LoginToken(token, node.left_ms(until_ms), identity)

@@ -1,0 +1,222 @@
+"""Tests for trust rules, and for logins with a JWT."""
+
+import asyncio
+import contextlib
+import json
+import threading
+import time
+from collections.abc import AsyncIterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from jwt.algorithms import ECAlgorithm
+from msgspec.structs import replace
+from tests.server.api.native.world import until
+from tests.system.security.secured import administer, allow, connected, connection_string_for
+
+import waypost
+from waypost._client.admin import read_status, request_access
+from waypost._protocol import wire
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.identities import Grants
+from waypost._protocol.trust_rules import TrustRule, match_subject, validate_trust_rule
+from waypost._server.app import Server
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.auth import issuers
+from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
+
+KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+RULE = TrustRule("prod", "https://issuer", "waypost", "shop:{name}", Grants(("{name}",), ("*",)))
+
+
+def signed(key: Any = KEY, algorithm: str = "ES256", **changes: Any) -> str:
+    claims = {"iss": RULE.issuer, "aud": "waypost", "sub": "shop:orders", "exp": time.time() + 600}
+    return jwt.encode({k: v for k, v in (claims | changes).items() if v}, key, algorithm)
+
+
+def jwks(key: ec.EllipticCurvePrivateKey) -> str:
+    symmetric = {"kty": "oct", "k": "c3Nz" * 11}
+    return json.dumps({"keys": [symmetric, json.loads(ECAlgorithm.to_jwk(key.public_key()))]})
+
+
+@pytest.fixture
+def rule(tmp_path: Path) -> TrustRule:
+    (tmp_path / "jwks").write_text(jwks(KEY))
+    return replace(RULE, jwks_file=str(tmp_path / "jwks"))
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Server]:
+    (tmp_path / "secret").write_text(generate_cluster_secret())
+    config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
+    server = Server(ServerConfig(native_port=0, http_port=None, node=config))
+    await server.start()
+    await administer(server, "secure")
+    await administer(server, "enforce")
+    yield server
+    await server.stop()
+
+
+def with_jwt(node: Server, file: Path, text: str) -> str:
+    file.write_text(text)
+    return connection_string_for(node, f"jwt:{file}")
+
+
+async def log_in(node: Server, text: str) -> wire.LoginToken:
+    async with connected(node) as peer:
+        body = await peer.receive(wire.PIECE, peer.request(wire.LOGIN, text))
+    return wire.decode_login_token(body)
+
+
+async def test_workload_registers_its_own_name_and_outlives_its_token(
+    node: Server, rule: TrustRule, tmp_path: Path
+) -> None:
+    await administer(node, "trust", rule=replace(rule, lifetime_ms=4_500))
+    table = node.node.catalog.identities
+    async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+        with pytest.raises(Denied, match="trust rule 'prod'"):
+            await registry.register("pay", host="127.0.0.1", port=80, wait=True)
+        (first,) = table.by_name["orders@prod"].credentials[:1]
+        (before,) = node.node.connection_tracker.present
+
+        await until(lambda: first.sha256 not in table.by_token_hash, 30)
+
+        await registry.register("orders", host="127.0.0.2", port=80, wait=True)
+        assert node.node.connection_tracker.present == {before}
+        assert node.node.tokens_left_ms() == {}
+    assert node.node.audit_trail is not None
+    assert b'"subject":"shop:orders"' in b"".join(node.node.audit_trail.lines(""))
+
+
+async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
+    await administer(node, "trust", rule=rule)
+    for text in (
+        signed(exp=time.time() - 60),
+        signed(exp=None),
+        signed(nbf=time.time() + 600),
+        signed(aud="vault"),
+        signed(aud=None),
+        signed(iss="https://issue"),
+        signed(sub="shop:*"),
+        signed(None, "none"),
+        signed(b"s" * 33, "HS256"),
+        signed(OTHER_KEY),
+        "not a JWT",
+    ):
+        with pytest.raises(Unauthenticated):
+            await read_status(with_jwt(node, tmp_path / "jwt", text))
+    assert not node.node.catalog.identities.by_name
+    await read_status(with_jwt(node, tmp_path / "jwt", signed()))
+
+
+async def test_replicas_share_a_token_that_ends_with_its_rule(
+    node: Server, rule: TrustRule
+) -> None:
+    await administer(node, "trust", rule=rule)
+    issued = await asyncio.gather(*(log_in(node, signed()) for _ in range(6)))
+    table = node.node.catalog.identities
+    assert len(table.by_token_hash) <= 2  # A period may end between two logins.
+    assert issued[0].left_ms <= rule.lifetime_ms
+    assert (await log_in(node, signed(sub="shop:pay"))).token != issued[0].token
+    assert load(dump(node.node.catalog)).identities.rules == {"prod": rule}
+    assert (await administer(node, "list")).rules == [rule]
+
+    await administer(node, "distrust", "prod")
+
+    assert not table.by_name
+    with pytest.raises(Unauthenticated):
+        await read_status(connection_string_for(node, issued[0].token))
+
+
+async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> None:
+    viewer = connection_string_for(node, await allow(node, "vic", viewer=True))
+    admin = connection_string_for(node, await allow(node, "ann", admin=True))
+    for server, request in (
+        (viewer, wire.AccessRequest("trust", rule=RULE)),
+        (viewer, wire.AccessRequest("distrust", "prod")),
+        (admin, wire.AccessRequest("trust", rule=replace(RULE, token_file="/secret"))),
+    ):
+        with pytest.raises(Denied):
+            await request_access(server, request)
+    assert (await request_access(admin, wire.AccessRequest("trust", rule=RULE))).rules == [RULE]
+
+
+@pytest.mark.parametrize("name", ["", "*", "a*", "a/b", "a:b", "a.b", "Orders", "a\n", "a" * 64])
+def test_name_matches_one_segment(name: str) -> None:
+    assert match_subject(RULE, f"shop:{name}") is None
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"name": "a@b"},
+        {"issuer": "http://issuer"},
+        {"audience": ""},
+        {"subject": "shop:*"},
+        {"subject": "{name}:{name}"},
+        {"subject": "shop"},
+        {"grants": Grants(admin=True)},
+        {"lifetime_ms": 0},
+        {"jwks_file": "keys"},
+    ],
+)
+def test_unsafe_rule_is_invalid(changes: dict[str, Any]) -> None:
+    with pytest.raises(Invalid):
+        validate_trust_rule(replace(RULE, **changes))
+
+
+def test_jwt_needs_a_fingerprint() -> None:
+    with pytest.raises(Invalid, match="verified registry"):
+        parse_connection_string("jwt:/token@127.0.0.1:8300")
+
+
+async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> None:
+    now_ns, paths, keys = 0, list[str](), [KEY]
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            discovery = json.dumps({"issuer": url, "jwks_uri": f"{url}/keys"})
+            self.send_response(200 if keys else 503)
+            self.end_headers()
+            self.wfile.write((jwks(keys[0]) if self.path == "/keys" else discovery).encode())
+
+    async def refresh() -> None:
+        await issuer._refresh()
+        await until(lambda: issuer._fetching is None, 30)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        issuer = issuers.Issuer(replace(RULE, issuer=url), lambda: now_ns)
+        old, new = signed(iss=url), signed(OTHER_KEY, iss=url)
+        try:
+            await refresh()
+            await issuer.verify(old)
+            keys[0] = OTHER_KEY
+            with pytest.raises(Unauthenticated):
+                await issuer.verify(new)
+            assert len(paths) == 2
+            now_ns += issuers.RETRY_NS
+            with contextlib.suppress(Unauthenticated):  # The fetch may outlast the login.
+                await issuer.verify(new)
+            await until(lambda: issuer._fetching is None, 30)
+            await issuer.verify(new)
+            with pytest.raises(Unauthenticated):
+                await issuer.verify(old)
+            keys.clear()
+            now_ns += issuers.STALE_NS - 1
+            await issuer.verify(new)
+            now_ns += 1
+            with pytest.raises(Unavailable):
+                await issuer.verify(new)
+        finally:
+            server.shutdown()
