@@ -27,7 +27,8 @@ def trust() -> None:
     "--subject",
     required=True,
     metavar="TEXT",
-    help="The required 'sub' claim. '{name}' matches one segment, and the grants can use it.",
+    help="The required 'sub' claim. '{name}' matches one segment, and the grants can use it. "
+    "'{any}' matches a segment that is ignored.",
 )
 @grant_option("register", "Allow registering this service.")
 @grant_option("resolve", "Allow resolving this service. The default is all services.")

@@ -492,6 +492,13 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     address: str
 
 
+class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
+    """Make a token that a ``LogIn`` stored expire. The command returns 0."""
+
+    name: str
+    sha256: bytes
+
+
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Enable or disable permission checks for clients. The command returns 0."""
 
@@ -619,6 +626,7 @@ IdentityCommand = (
     | PutTrustRule
     | DropTrustRule
     | LogIn
+    | EndLogin
 )
 TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
@@ -649,6 +657,7 @@ SINCE_VERSION: Final[dict[type, int]] = {
     PutTrustRule: V3,
     DropTrustRule: V3,
     LogIn: V3,
+    EndLogin: V3,
     LogOut: V3,
     ReportSilence: V3,
     Override: V3,

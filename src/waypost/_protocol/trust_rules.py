@@ -23,8 +23,8 @@ LIFETIME_MS: Final = 900_000
 
 A client renews when five minutes or more are left, which outlasts a failover.
 """
-_LIFETIMES_MS: Final = range(3_000, 86_400_001)
-"""The allowed lifetimes. A shorter one leaves no time to renew, and a day is no longer short."""
+_LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
+"""The allowed lifetimes. A shorter one leaves no time to renew. Nomad never renews its tokens."""
 _PLACEHOLDER: Final = "{name}"
 _SEGMENT: Final = "([a-z0-9][a-z0-9_-]{0,62})"
 """The text that ``{name}`` matches.
@@ -32,6 +32,9 @@ _SEGMENT: Final = "([a-z0-9][a-z0-9_-]{0,62})"
 Service names ignore case, so uppercase letters would give two subjects the same service. Some APIs
 read '.' as the separator of a namespace.
 """
+_ANY: Final = "{any}"
+_ANY_SEGMENT: Final = "[^:/]++"
+"""The text that ``{any}`` matches. It never backtracks, because the subject is not yet verified."""
 _RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -42,7 +45,7 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     issuer: str
     audience: str
     subject: str
-    """The required ``sub`` claim, which may contain ``{name}`` once."""
+    """The required ``sub`` claim, which may contain ``{name}`` once, and ``{any}``."""
     grants: Grants
     """The grants, in which ``{name}`` stands for the matched part of the subject."""
     lifetime_ms: int = LIFETIME_MS
@@ -59,7 +62,8 @@ def match_subject(rule: TrustRule, subject: str) -> str | None:
 
     If the rule has no placeholder, the value is the rule's name.
     """
-    match = re.fullmatch(_SEGMENT.join(map(re.escape, rule.subject.split(_PLACEHOLDER))), subject)
+    pattern = re.escape(rule.subject).replace(re.escape(_PLACEHOLDER), _SEGMENT)
+    match = re.fullmatch(pattern.replace(re.escape(_ANY), _ANY_SEGMENT), subject)
     return match and (match[1] if match.lastindex else rule.name)
 
 
@@ -106,9 +110,10 @@ def validate_trust_rule(rule: TrustRule) -> None:
             "URL, or pass --jwks-file.",
             field="issuer",
         )
-    if re.search(r"[{}*]", rule.subject.replace(_PLACEHOLDER, "", 1)):
+    if re.search(r"[{}*]", rule.subject.replace(_PLACEHOLDER, "-", 1).replace(_ANY, "-")):
         raise Invalid(
-            "The subject has an unsupported wildcard. Use '{name}', at most once.", field="subject"
+            "The subject has an unsupported wildcard. Use '{name}' at most once, or '{any}'.",
+            field="subject",
         )
     if rule.grants.admin:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
@@ -118,7 +123,7 @@ def validate_trust_rule(rule: TrustRule) -> None:
             field="grants",
         )
     if rule.lifetime_ms not in _LIFETIMES_MS:
-        raise Invalid("The lifetime is out of range. Use 3 s to 24 h.", field="lifetime_ms")
+        raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if any(path[:1] not in ("", "/") for path in (rule.jwks_file, rule.ca_file, rule.token_file)):
         raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
     grants_for(rule, "name")

@@ -224,6 +224,8 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "PUT txn": [Attempt("change", "txn", [each]) for each in PARTS],
     "PUT event/fire/{rest}": [Attempt("change", "event/fire/orders", "x")],
     "GET event/list": [Attempt("list", "event/list")],
+    # These need no grant. See registry/test_workload_logins.py.
+    **{operation: [] for operation in ("POST acl/login", "POST acl/logout", "GET acl/token/self")},
     # These tell of the registry itself.  Whoever has a key may open a lock session.
     **{
         f"GET {path}": [Attempt("open", path)]

@@ -82,6 +82,7 @@ async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
 async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
     lines.append("POST /api/v1/session")  # It needs a secured registry, and reads one identity.
+    lines += ["POST /v1/acl/login", "POST /v1/acl/logout", "GET /v1/acl/token/self"]  # So do these.
     request = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
     apis = {

@@ -10,19 +10,26 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
+import httpx2
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 from msgspec.structs import replace
 from tests.server.api.native.world import until
-from tests.system.security.secured import administer, allow, connected, connection_string_for
+from tests.system.security.secured import (
+    administer,
+    allow,
+    bearer,
+    connected,
+    connection_string_for,
+)
 
 import waypost
 from waypost._client.admin import read_status, request_access
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.identities import Grants
+from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.trust_rules import TrustRule, match_subject, validate_trust_rule
 from waypost._server.app import Server
 from waypost._server.catalog.snapshot_format import dump, load
@@ -56,7 +63,7 @@ def rule(tmp_path: Path) -> TrustRule:
 async def node(tmp_path: Path) -> AsyncIterator[Server]:
     (tmp_path / "secret").write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
-    server = Server(ServerConfig(native_port=0, http_port=None, node=config))
+    server = Server(ServerConfig(native_port=0, http_port=0, node=config))
     await server.start()
     await administer(server, "secure")
     await administer(server, "enforce")
@@ -134,6 +141,30 @@ async def test_replicas_share_a_token_that_ends_with_its_rule(
     assert not table.by_name
     with pytest.raises(Unauthenticated):
         await read_status(connection_string_for(node, issued[0].token))
+
+
+async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=replace(rule, subject="shop:{name}:{any}"))
+    url = f"http://{node.addresses['http']}/v1/"
+    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+
+        async def login(subject: str) -> httpx2.Response:
+            return await http.post("acl/login", json={"BearerToken": signed(sub=subject)})
+
+        assert (await login("shop:orders:a:b")).status_code == 403
+        assert (await http.post("acl/login", content=b"{")).status_code == 400
+        one, other = [(await login("shop:orders:Task.1")).json()["SecretID"] for _ in range(2)]
+        for name, status in ("orders", 200), ("pay", 403):
+            path, body = "agent/service/register", {"Name": name}
+            assert (await http.put(path, json=body, headers=bearer(one))).status_code == status
+        static = await allow(node, "pay")
+        assert (await http.post("acl/logout", headers=bearer(static))).status_code == 403
+
+        assert (await http.post("acl/logout", headers=bearer(one))).status_code == 200
+
+        await until(lambda: sha256_of(one) not in node.node.catalog.identities.by_token_hash, 30)
+        assert (await http.get("acl/token/self", headers=bearer(one))).status_code == 403
+        assert (await http.get("acl/token/self", headers=bearer(other))).json()["SecretID"] == other
 
 
 async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> None:

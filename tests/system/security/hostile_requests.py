@@ -212,6 +212,8 @@ _CONSUL = {
         [{"Service": {"Verb": "delete", "Node": NODE, "Service": {"ID": ID}}}],
     ),
     "PUT /v1/event/fire/{rest}": _PLAIN,
+    "POST /v1/acl/login": _bodies({"BearerToken": "e30.e30."}, {"BearerToken": HUGE}),
+    **_cases("POST /v1/acl/logout", "GET /v1/acl/token/self", of=_PLAIN),
     **_cases(
         *(f"GET /v1/{path}/{{rest}}" for path in ("catalog/service", "health/service")),
         *(f"GET /v1/{path}/{{rest}}" for path in ("health/checks", "agent/health/service/name")),
@@ -481,6 +483,7 @@ DENIED = {
     "GET /api/v1/cluster",
     *("PUT /v1/agent/maintenance", "PUT /v1/event/fire/{rest}"),
     *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
+    *("POST /v1/acl/logout", "GET /v1/acl/token/self"),
     *("command PutNode", "command DropNode"),
     *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS)),
     *(f"native {kind}" for kind in (wire.AUDIT, wire.SIGHTINGS)),

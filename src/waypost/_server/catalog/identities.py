@@ -21,6 +21,7 @@ from waypost._protocol.commands import (
     CloseLockSession,
     Detach,
     DropTrustRule,
+    EndLogin,
     ExpireCredentials,
     LogIn,
     LogOut,
@@ -52,6 +53,15 @@ from waypost.errors import Invalid, Rejected, Unauthenticated
 
 _RESERVED_IDENTITIES: Final = 1_000
 """The number of identities that logins leave free, so that admins can still create some."""
+WORKLOAD_TOKENS_MAX: Final = 256
+"""The number of tokens per workload identity, beyond which a login replaces the oldest one.
+
+Each Nomad task and service has its own token, so the limit covers a job with many allocations.
+"""
+_TOKENS_MAX: Final = 50_000
+"""The number of tokens at which logins are refused, because each expiry scans all tokens."""
+_LOGOUT_MS: Final = 1_000
+"""The delay of a logout. An immediate one would cancel its own request before the response."""
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
@@ -197,7 +207,10 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(
             Rejected.code, "There are too many identities for a login. Revoke unused identities."
         )
-    older = () if before is None else before.credentials[-(CREDENTIALS_MAX - 1) :]
+    older = () if before is None else before.credentials[-(WORKLOAD_TOKENS_MAX - 1) :]
+    # An identity with few tokens can still renew, so other subjects cannot lock it out.
+    if len(table.by_token_hash) >= _TOKENS_MAX and len(older) >= CREDENTIALS_MAX:
+        return Refused(Rejected.code, "There are too many tokens. Shorten the rules' lifetimes.")
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
     credentials = (*older, Credential(command.sha256, command.until_ms))
@@ -206,6 +219,20 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table.recount()
     author = ActFor(name, generation, catalog.services.author.protocol, command.address)
     catalog.applied.attributed.append((author, [command], [0]))
+    return 0
+
+
+def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
+    table, end_ms = catalog.identities, catalog.now_ms + _LOGOUT_MS
+    if (identity := table.by_name.get(command.name)) is not None:
+        credentials = tuple(
+            replace(each, until_ms=min(each.until_ms, end_ms))
+            if each.sha256 == command.sha256
+            else each
+            for each in identity.credentials
+        )
+        table.put(replace(identity, credentials=credentials))
+        table.recount()
     return 0
 
 

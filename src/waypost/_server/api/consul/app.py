@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Iterable
 from typing import Final
 from urllib.parse import unquote
 
+from waypost._server.api.consul.acl import login_response
 from waypost._server.api.consul.blocking_queries import (
     service_index,
 )
@@ -23,8 +24,10 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token
+from waypost._server.registry.auth.principals import PROTOCOL
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
+from waypost.errors import Unauthenticated, WaypostError
 
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
@@ -97,6 +100,20 @@ class ConsulApi(HttpApi[Route[Handler]]):
         if not query_token(query):
             raise Moved(clean.encode() + (b"?" + query if query else b""))
         return unquote(clean).removeprefix(PREFIX)
+
+    async def public_response(
+        self, request: Request, error: WaypostError
+    ) -> BufferedResponse | None:
+        """Let a client without a valid token log in."""
+        is_login = (request.method, request.path) == ("POST", f"{PREFIX}acl/login")
+        if not is_login or not isinstance(error, Unauthenticated):
+            return None
+        PROTOCOL.set(self.name)
+        try:
+            return await login_response(self._registry, request)
+        except WaypostError as refusal:
+            request.client.info.note_refusal(refusal)
+            return self.error_response(refusal)
 
     def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]

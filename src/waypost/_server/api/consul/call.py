@@ -78,11 +78,11 @@ class Call:
 
     __slots__ = (
         "_age_ms",
-        "_request",
         "client_address",
         "query",
         "reads",
         "registry",
+        "request",
         "rest",
         "state",
     )
@@ -104,7 +104,7 @@ class Call:
         self.query = query
         self.client_address = client_address
         """The client's IP address."""
-        self._request = request
+        self.request = request
         self._age_ms = 0
         """The age, in milliseconds, of the response data that was replicated from other sites."""
 
@@ -120,7 +120,7 @@ class Call:
     @property
     def agent(self) -> ForwardingAgent | None:
         """The agent that forwarded the request, or None if the client connected directly."""
-        return self._request.client.agent
+        return self.request.client.agent
 
     @property
     def is_remote(self) -> bool:
@@ -131,7 +131,7 @@ class Call:
     def is_local(self) -> bool:
         """True if the client is on this machine, whichever of its addresses the client used."""
         address = self.client_address
-        return not address or is_loopback(address) or address == self._request.client.own_host
+        return not address or is_loopback(address) or address == self.request.client.own_host
 
     @property
     def sender(self) -> str:
@@ -139,10 +139,10 @@ class Call:
         return "" if self.agent else sender_of(self.client_address, self.query.headers)
 
     async def content(self) -> bytes:
-        return await read_body(self._request)
+        return await read_body(self.request)
 
     async def body(self, form: type[_T]) -> _T:
-        return decode(self._request.body or await self.content(), form)
+        return decode(self.request.body or await self.content(), form)
 
     async def read(self, topic: Topic) -> Revision:
         """Wait until the request's consistency mode and blocking index are satisfied.
@@ -206,7 +206,7 @@ class Call:
 
         Return the index for the response.
         """
-        return await self.state.waits.hold(topic, since, wait_s, self._request)
+        return await self.state.waits.hold(topic, since, wait_s, self.request)
 
     async def _make_fresh(self) -> None:
         reads, consistency = self.reads, self.query.consistency
@@ -290,7 +290,7 @@ class Call:
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        lane = state.audience, self._request.path
+        lane = state.audience, self.request.path
 
         def version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
@@ -355,7 +355,7 @@ class Call:
     async def _shared(
         self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable
     ) -> list[bytes]:
-        request = self._request
+        request = self.request
 
         async def sized() -> tuple[list[bytes], int]:
             parts = self.formatted(await build())

@@ -9,6 +9,7 @@ import re
 from typing import Final
 
 from waypost._server.api.consul import (
+    acl,
     agent,
     catalog,
     events,
@@ -66,6 +67,9 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
     Route("PUT", "txn", txn.transact),
     Route("PUT", "event/fire/{rest}", events.fire),
     Route("GET", "event/list", events.listing),
+    Route("POST", "acl/login", acl.log_in),
+    Route("POST", "acl/logout", acl.log_out),
+    Route("GET", "acl/token/self", acl.own_token),
     Route("GET", "config/{rest}", unsupported.config_entries),
     *(Route[Handler]("GET", path, unsupported.nothing) for path in unsupported.EMPTY),
     *(

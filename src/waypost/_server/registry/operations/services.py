@@ -133,7 +133,7 @@ class NodeRegistry:
             self._metrics.append(sites.metrics)
         self.identities = IdentityOperations(node, self.write)
         self.logins = Logins(node, self.write)
-        self.workload_logins = WorkloadLogins(node, partial(write_for, node, None))
+        self.workload_logins = WorkloadLogins(node, self.write, partial(write_for, node, None))
         checks = CheckOperations(node, self.write, self._dialer.allowed)
         self.checks_from = checks.checks_from
         self.put_check = checks.put_check

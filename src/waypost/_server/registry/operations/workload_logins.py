@@ -3,41 +3,57 @@
 Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
 in one period receive the same token, which is derived from the cluster secret. Only the first of
 them writes to the log, so the stored state does not grow with the number of replicas or logins.
+A Consul client receives its own token instead, because it logs out when it stops.
 """
 
 import asyncio
 import hmac
+import secrets
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from waypost._protocol.commands import LogIn
+from waypost._protocol.commands import EndLogin, LogIn
+from waypost._protocol.credentials import SECRET_BYTES
 from waypost._protocol.identities import sha256_of, token_of
-from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, grants_for, match_subject
+from waypost._protocol.trust_rules import (
+    JWT_CHARS_MAX,
+    TrustRule,
+    grants_for,
+    match_subject,
+    rule_name_of,
+)
 from waypost._protocol.wire import LoginToken
 from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Unauthenticated, Unavailable
+from waypost.errors import Denied, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.registry.auth.issuers import Issuer
 
 _PERIODS: Final = 3
-"""The number of periods in a lifetime. An identity can store the tokens of all of them."""
+"""The number of periods in a lifetime. A token therefore lasts at least two thirds of it."""
+
+
+def current_workload() -> Principal | None:
+    """Return the current principal if its token comes from a login, and otherwise None."""
+    principal = PRINCIPAL.get()
+    return principal if principal is not None and rule_name_of(principal.identity.name) else None
 
 
 class WorkloadLogins:
     """The logins with a JWT that a node accepts."""
 
-    def __init__(self, node: Node, write: Write) -> None:
-        """``write`` must commit commands as the node itself, without a principal."""
+    def __init__(self, node: Node, write: Write, write_as_node: Write) -> None:
         self._node = node
         self._write = write
+        self._write_as_node = write_as_node
         self._issuers: dict[TrustRule, Issuer] = {}
         self._is_imported = False
 
-    async def log_in(self, text: str, client: ClientInfo) -> LoginToken:
+    async def log_in(self, text: str, client: ClientInfo, *, is_shared: bool = True) -> LoginToken:
         """Return a token with the grants of the first rule, by name, that accepts a JWT.
 
         Raises:
@@ -49,7 +65,28 @@ class WorkloadLogins:
         if self._node.is_blank:
             raise Unavailable("This node has not yet received the catalog. Try another node.")
         rule, subject, name = await self._verify(text)
-        return await self._issue(rule, subject, name, client)
+        node, identity = self._node, f"{name}@{rule.name}"
+        now_ms = node.writes.cluster_ms(node.clock())
+        if is_shared:
+            token, until_ms = self._shared_token(rule, identity, now_ms)
+        else:
+            token, until_ms = token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
+        if sha256_of(token) not in node.catalog.identities.by_token_hash:
+            grants = grants_for(rule, name)
+            command = LogIn(
+                identity, subject, rule, grants, sha256_of(token), until_ms, client.address
+            )
+            unwrap((await self._write_as_node([command])).outcomes[0])
+        client.note("jwt-log-in", subject, by=identity)
+        return LoginToken(token, node.left_ms(until_ms), identity)
+
+    async def log_out(self) -> None:
+        """End the current principal's token, or raise ``Denied`` if it is not from a login."""
+        principal = current_workload()
+        if principal is None:
+            raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
+        done = await self._write([EndLogin(principal.identity.name, principal.sha256)])
+        unwrap(done.outcomes[0])
 
     async def _verify(self, text: str) -> tuple[TrustRule, str, str]:
         rules = dict(self._node.catalog.identities.rules)
@@ -80,23 +117,13 @@ class WorkloadLogins:
                 return rule, subject, name
         raise refusal
 
-    async def _issue(
-        self, rule: TrustRule, subject: str, name: str, client: ClientInfo
-    ) -> LoginToken:
-        node, identity = self._node, f"{name}@{rule.name}"
-        if not node.operator_keys:
+    def _shared_token(self, rule: TrustRule, identity: str, now_ms: int) -> tuple[str, int]:
+        """Return the token of the current period, and the cluster time at which it expires."""
+        keys, period_ms = self._node.operator_keys, rule.lifetime_ms // _PERIODS
+        if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
-        period_ms = rule.lifetime_ms // _PERIODS
-        until_ms = (node.writes.cluster_ms(node.clock()) // period_ms + _PERIODS) * period_ms
+        until_ms = (now_ms // period_ms + _PERIODS) * period_ms
         # The rule is part of the input, so the holder of a removed rule's token gains nothing from
         # a different rule with the same name.
         message = f"workload token {identity} {until_ms} {rule!r}".encode()
-        token = token_of(hmac.digest(node.operator_keys[0], message, "sha256"))
-        if sha256_of(token) not in node.catalog.identities.by_token_hash:
-            grants = grants_for(rule, name)
-            command = LogIn(
-                identity, subject, rule, grants, sha256_of(token), until_ms, client.address
-            )
-            unwrap((await self._write([command])).outcomes[0])
-        client.note("jwt-log-in", subject, by=identity)
-        return LoginToken(token, node.left_ms(until_ms), identity)
+        return token_of(hmac.digest(keys[0], message, "sha256")), until_ms

@@ -29,6 +29,7 @@ _ESSENTIAL: Final = (
     commands.Detach,
     commands.DropNode,
     commands.DropTrustRule,
+    commands.EndLogin,
     commands.Expire,
     commands.ExpireCredentials,
     commands.LogIn,
