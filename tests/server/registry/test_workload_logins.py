@@ -37,6 +37,7 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth import issuers
+from waypost._server.registry.operations.workload_logins import WorkloadLogins
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
@@ -82,22 +83,29 @@ async def log_in(node: Server, text: str) -> wire.LoginToken:
     return wire.decode_login_token(body)
 
 
-async def test_workload_registers_its_own_name_and_outlives_its_token(
-    node: Server, rule: TrustRule, tmp_path: Path
+async def test_workload_registers_its_own_name_and_renews_on_its_connection(
+    node: Server, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await administer(node, "trust", rule=replace(rule, lifetime_ms=4_500))
-    table = node.node.catalog.identities
+    await administer(node, "trust", rule=rule)
+    monkeypatch.setattr("waypost._client.login.random", lambda: -2.0)  # Renew as often as possible.
+    shared_token = WorkloadLogins._shared_token
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)
         with pytest.raises(Denied, match="trust rule 'prod'"):
             await registry.register("pay", host="127.0.0.1", port=80, wait=True)
-        (first,) = table.by_name["orders@prod"].credentials[:1]
-        (before,) = node.node.connection_tracker.present
+        (principal,) = (
+            each.principal
+            for each in node.node.connection_tracker.present
+            if each.principal is not None and each.principal.identity.name == "orders@prod"
+        )
+        later_ms = principal.until_ms + rule.lifetime_ms
 
-        await until(lambda: first.sha256 not in table.by_token_hash, 30)
+        monkeypatch.setattr(
+            WorkloadLogins, "_shared_token", lambda a, b, c, _: shared_token(a, b, c, later_ms)
+        )
+        await until(lambda: principal.until_ms > later_ms, 30)
 
         await registry.register("orders", host="127.0.0.2", port=80, wait=True)
-        assert node.node.connection_tracker.present == {before}
         assert node.node.tokens_left_ms() == {}
     assert node.node.audit_trail is not None
     assert b'"subject":"shop:orders"' in b"".join(node.node.audit_trail.lines(""))
