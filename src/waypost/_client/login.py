@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -11,13 +11,20 @@ from waypost._client.rng import random
 from waypost._protocol import wire
 from waypost.errors import Unauthenticated, WaypostError
 
-if TYPE_CHECKING:
-    from waypost._client.connection import Connection
-
 log = logging.getLogger("waypost.client")
 
 RETRY_MIN_S: Final = 0.5
 """The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
+
+
+class LoginConnection(Protocol):
+    """The subset of the ``Connection`` interface that ``Login`` needs."""
+
+    closed: asyncio.Future[str]
+
+    def start_request(self, kind: int, body: bytes = b"") -> asyncio.Future[bytes]:
+        """Send a request, and return a future for the response body."""
+        ...
 
 
 class Login:
@@ -30,21 +37,21 @@ class Login:
         self._ends_at = 0.0
         self._renewals: set[asyncio.Task[None]] = set()
 
-    async def log_in(self, connection: "Connection", file: Path) -> None:
+    async def log_in(self, connection: LoginConnection, file: Path) -> None:
         """Exchange the file's current JWT for a token. The node must already be verified."""
         body = await connection.start_request(wire.LOGIN, wire.encode(_read_jwt(file)))
         issued = wire.decode_login_token(body)
         self.token = issued.token
         self._ends_at = asyncio.get_running_loop().time() + issued.left_ms / 1000
 
-    def renew_on(self, connection: "Connection", file: Path) -> None:
+    def renew_on(self, connection: LoginConnection, file: Path) -> None:
         """Renew the connection's token until the connection closes."""
         task = asyncio.create_task(self._renew(connection, file), name="waypost login")
         self._renewals.add(task)
         task.add_done_callback(self._renewals.discard)
         connection.closed.add_done_callback(lambda _: task.cancel())
 
-    async def _renew(self, connection: "Connection", file: Path) -> None:
+    async def _renew(self, connection: LoginConnection, file: Path) -> None:
         loop, ends_at = asyncio.get_running_loop(), self._ends_at
         while True:
             # The jitter keeps replicas, which share a token, from renewing at the same moment.
