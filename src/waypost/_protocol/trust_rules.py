@@ -55,6 +55,13 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The file on each node that holds the CA for discovery, or "" for the system's CAs."""
     token_file: str = ""
     """The file on each node that holds a bearer token for discovery, or "" to send none."""
+    serial: int = 0
+    """A number that the catalog changes when tokens are revoked, so that none is issued again."""
+
+    @property
+    def as_added(self) -> "TrustRule":
+        """The rule without the state that the catalog adds."""
+        return msgspec.structs.replace(self, serial=0)
 
 
 def match_subject(rule: TrustRule, subject: str) -> str | None:
@@ -113,6 +120,11 @@ def validate_trust_rule(rule: TrustRule) -> None:
     if re.search(r"[{}*]", rule.subject.replace(_PLACEHOLDER, "-", 1).replace(_ANY, "-")):
         raise Invalid(
             "The subject has an unsupported wildcard. Use '{name}' at most once, or '{any}'.",
+            field="subject",
+        )
+    if re.search(r"\}[^:/]*\{|\{any\}[^:/]", rule.subject):
+        raise Invalid(
+            "The subject is ambiguous. Put ':' or '/' between placeholders, and after '{any}'.",
             field="subject",
         )
     if rule.grants.admin:

@@ -70,6 +70,12 @@ async def test_relayed_request_gets_no_default_token(
     assert response.status_code == 403
 
 
+async def test_acl_routes_get_no_default_token(agent: RunningAgent) -> None:
+    response = await agent.client.post("acl/logout")
+
+    assert (response.status_code, "Authentication required" in response.text) == (403, True)
+
+
 async def test_page_with_a_foreign_host_is_refused(agent: RunningAgent) -> None:
     response = await agent.client.get("health/service/web", headers={"host": "example.com"})
 

@@ -32,6 +32,7 @@ from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.trust_rules import TrustRule, match_subject, validate_trust_rule
 from waypost._server.app import Server
+from waypost._server.catalog import identities
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -141,7 +142,7 @@ async def test_replicas_share_a_token_that_ends_with_its_rule(
     assert len(table.by_token_hash) <= 2  # A period may end between two logins.
     assert issued[0].left_ms <= rule.lifetime_ms
     assert (await log_in(node, signed(sub="shop:pay"))).token != issued[0].token
-    assert load(dump(node.node.catalog)).identities.rules == {"prod": rule}
+    assert load(dump(node.node.catalog)).identities.rules == table.rules
     assert (await administer(node, "list")).rules == [rule]
 
     await administer(node, "distrust", "prod")
@@ -175,6 +176,43 @@ async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRu
         assert (await http.get("acl/token/self", headers=bearer(other))).json()["SecretID"] == other
 
 
+async def test_revoked_token_is_never_issued_again(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    tokens = [(await log_in(node, signed())).token]
+
+    await administer(node, "revoke", "orders@prod")
+    await administer(node, "trust", rule=rule)
+    tokens.append((await log_in(node, signed())).token)
+    await administer(node, "distrust", "prod")
+    await administer(node, "trust", rule=rule)
+    tokens.append((await log_in(node, signed())).token)
+
+    assert len(set(tokens)) == 3
+
+
+async def test_one_login_cannot_end_the_tokens_of_others(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(identities, "WORKLOAD_TOKENS_MAX", 1)
+    await administer(node, "trust", rule=rule)
+    shared = bearer((await log_in(node, signed())).token)
+    url = f"http://{node.addresses['http']}/v1/"
+    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+        assert (await http.post("acl/logout", headers=shared)).status_code == 403
+        assert "already has" in (await http.post("acl/login", json={"BearerToken": signed()})).text
+        assert (await http.get("acl/token/self", headers=shared)).status_code == 200
+
+
+async def test_unreadable_key_file_is_not_logged(
+    rule: TrustRule, caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.to_thread(Path(rule.jwks_file).write_bytes, b"private\xff\xfe")
+
+    await issuers.Issuer(rule, lambda: 0)._fetch()
+
+    assert ("Cannot load" in caplog.text, "private" in caplog.text) == (True, False)
+
+
 async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> None:
     viewer = connection_string_for(node, await allow(node, "vic", viewer=True))
     admin = connection_string_for(node, await allow(node, "ann", admin=True))
@@ -202,6 +240,8 @@ def test_name_matches_one_segment(name: str) -> None:
         {"subject": "shop:*"},
         {"subject": "{name}:{name}"},
         {"subject": "shop"},
+        {"subject": "shop:{name}-{any}"},
+        {"subject": "{any}.shop:{name}"},
         {"grants": Grants(admin=True)},
         {"lifetime_ms": 0},
         {"jwks_file": "keys"},

@@ -164,7 +164,8 @@ class ConsulProxy:
             or sender == http.client.own_host
             or any(address in network for network in self._trusted)
         )
-        return token or ("" if is_trusted else NO_TOKEN)
+        # The ACL routes would return the default token, or end it for the whole machine.
+        return token or ("" if is_trusted and not http.path.startswith("/v1/acl/") else NO_TOKEN)
 
     # Reads
 

@@ -49,12 +49,12 @@ from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
-from waypost.errors import Invalid, Rejected, Unauthenticated
+from waypost.errors import Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000
 """The number of identities that logins leave free, so that admins can still create some."""
 WORKLOAD_TOKENS_MAX: Final = 256
-"""The number of tokens per workload identity, beyond which a login replaces the oldest one.
+"""The maximum number of tokens per workload identity.
 
 Each Nomad task and service has its own token, so the limit covers a job with many allocations.
 """
@@ -132,6 +132,8 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     if not command.has_operators and (refused := _no_admin_left(table, name, None)):
         return refused
     table.drop(name)
+    if (rule := table.rules.get(rule_name_of(name))) is not None:
+        table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
     if catalog.version >= V3:
         catalog.origins.drop_outcomes(name)
     _changed(catalog)
@@ -163,9 +165,9 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
     rules, rule = catalog.identities.rules, command.trust_rule
-    if rules.get(rule.name) == rule:
-        return 0
     if rule.name in rules:
+        if rules[rule.name].as_added == rule.as_added:
+            return 0
         return Refused(
             Rejected.code,
             f"A different trust rule named {rule.name!r} already exists. Remove it first.",
@@ -174,7 +176,7 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
         return Refused(
             Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
         )
-    rules[rule.name] = rule
+    rules[rule.name] = replace(rule, serial=catalog.next_serial())
     _changed(catalog)
     return 1
 
@@ -197,7 +199,7 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table, name = catalog.identities, command.name
     if table.rules.get(command.rule.name) != command.rule:
-        return Refused(Unauthenticated.code, "The trust rule was removed during the login.")
+        return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if table.by_token_hash.get(command.sha256) == name:
         return 0
     if refused := _duplicate_token(catalog, command.sha256):
@@ -207,7 +209,13 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(
             Rejected.code, "There are too many identities for a login. Revoke unused identities."
         )
-    older = () if before is None else before.credentials[-(WORKLOAD_TOKENS_MAX - 1) :]
+    older = () if before is None else before.credentials
+    if len(older) >= WORKLOAD_TOKENS_MAX:
+        return Refused(
+            Rejected.code,
+            f"The identity {name!r} already has {WORKLOAD_TOKENS_MAX} tokens. Log out of some, or "
+            "ask an admin to revoke the identity.",
+        )
     # An identity with few tokens can still renew, so other subjects cannot lock it out.
     if len(table.by_token_hash) >= _TOKENS_MAX and len(older) >= CREDENTIALS_MAX:
         return Refused(Rejected.code, "There are too many tokens. Shorten the rules' lifetimes.")

@@ -32,6 +32,8 @@ async def log_in(call: Call) -> BufferedResponse:
 
 async def login_response(registry: NodeRegistry, request: Request) -> BufferedResponse:
     """Exchange the JWT in a request for a token that no other login shares."""
+    if registry.logins.mode == "open":
+        raise why_absent("acl/login")
     text = decode(await read_body(request, _BODY_BYTES_MAX), _Login).bearertoken
     issued = await registry.workload_logins.log_in(text, request.client.info, is_shared=False)
     return _token_response(issued.identity, issued.token)
@@ -39,6 +41,8 @@ async def login_response(registry: NodeRegistry, request: Request) -> BufferedRe
 
 async def log_out(call: Call) -> BufferedResponse:
     """End the request's token."""
+    if call.registry.logins.mode == "open":
+        raise why_absent("acl/logout")
     await call.registry.workload_logins.log_out()
     return call.plain(True)
 

@@ -125,13 +125,19 @@ class Issuer:
             self._keys = await asyncio.to_thread(_load_keys, self._rule)
             self._fetched_ns = self._clock()
         except Exception as error:  # noqa: BLE001 - the issuer's documents can have any shape
-            log.warning("Cannot load the keys of the trust rule %r: %r", self._rule.name, error)
+            # The repr of a decoding error would contain the whole file.
+            why = f"{type(error).__name__}: {error}"
+            log.warning("Cannot load the keys of the trust rule %r: %s", self._rule.name, why)
         finally:
             self._fetching, self._attempted_ns = None, self._clock()
 
 
 def _load_keys(rule: TrustRule) -> list[jwt.PyJWK]:
-    document = json.loads(Path(rule.jwks_file).read_bytes()) if rule.jwks_file else _discover(rule)
+    if rule.jwks_file:
+        with Path(rule.jwks_file).open("rb") as file:
+            document = json.loads(file.read(_DOCUMENT_BYTES_MAX))
+    else:
+        document = _discover(rule)
     keys: list[jwt.PyJWK] = []
     for entry in document["keys"]:
         with suppress(jwt.PyJWTError):  # RFC 7517 says to ignore unsupported keys.

@@ -97,7 +97,7 @@ class IdentityOperations:
             node.catalog.mode,
             sent_to,
             node.native_addresses or tuple(filter(None, [node.settings.address])),
-            [rule for _, rule in sorted(table.rules.items())],
+            [rule.as_added for _, rule in sorted(table.rules.items())],
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:

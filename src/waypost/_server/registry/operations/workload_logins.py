@@ -43,6 +43,11 @@ def current_workload() -> Principal | None:
     return principal if principal is not None and rule_name_of(principal.identity.name) else None
 
 
+def _span_ms(rule: TrustRule) -> int:
+    """Return the time from the start of a period until its shared token expires."""
+    return rule.lifetime_ms // _PERIODS * _PERIODS
+
+
 class WorkloadLogins:
     """The logins with a JWT that a node accepts."""
 
@@ -85,7 +90,12 @@ class WorkloadLogins:
         principal = current_workload()
         if principal is None:
             raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
-        done = await self._write([EndLogin(principal.identity.name, principal.sha256)])
+        name = principal.identity.name
+        if (rule := self._node.catalog.identities.rules.get(rule_name_of(name))) is not None:
+            shared, _ = self._shared_token(rule, name, principal.until_ms - _span_ms(rule))
+            if sha256_of(shared) == principal.sha256:
+                raise Denied("Other replicas share this token. Use 'waypost revoke' to end it.")
+        done = await self._write([EndLogin(name, principal.sha256)])
         unwrap(done.outcomes[0])
 
     async def _verify(self, text: str) -> tuple[TrustRule, str, str]:
@@ -103,14 +113,16 @@ class WorkloadLogins:
 
         claims = unverified_claims(text)
         subject = claims.get("sub")
-        self._issuers = {r: each for r, each in self._issuers.items() if rules.get(r.name) == r}
+        added = {rule.as_added for rule in rules.values()}
+        self._issuers = {rule: each for rule, each in self._issuers.items() if rule in added}
         for _, rule in sorted(rules.items()):
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
                 continue
             if (name := match_subject(rule, subject)) is None:
                 continue
             try:
-                await self._issuers.setdefault(rule, Issuer(rule, self._node.clock)).verify(text)
+                issuer = self._issuers.setdefault(rule.as_added, Issuer(rule, self._node.clock))
+                await issuer.verify(text)
             except (Unauthenticated, Unavailable) as error:
                 refusal = error  # Two clusters can use the same issuer name with different keys.
             else:
@@ -122,8 +134,7 @@ class WorkloadLogins:
         keys, period_ms = self._node.operator_keys, rule.lifetime_ms // _PERIODS
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
-        until_ms = (now_ms // period_ms + _PERIODS) * period_ms
-        # The rule is part of the input, so the holder of a removed rule's token gains nothing from
-        # a different rule with the same name.
+        until_ms = now_ms // period_ms * period_ms + _span_ms(rule)
+        # The rule and its serial are part of the input, so a revoked token is never issued again.
         message = f"workload token {identity} {until_ms} {rule!r}".encode()
         return token_of(hmac.digest(keys[0], message, "sha256")), until_ms
