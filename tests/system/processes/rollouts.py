@@ -25,6 +25,7 @@ import uvicorn
 
 import waypost
 from tests.cli.programs import WAYPOST
+from tests.docs.runner import ROOT
 from tests.system.procedures.machines import Machines, until
 
 OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"
@@ -72,7 +73,10 @@ async def consume() -> None:
 
 @contextmanager
 def running(*command: str, server: str = "") -> Iterator["subprocess.Popen[str]"]:
-    environment = os.environ | {"WAYPOST": server, "XDG_CACHE_HOME": os.getcwd()}
+    # The processes run in the scenario's directory, where they would not find this module.
+    paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+    own = {"WAYPOST": server, "XDG_CACHE_HOME": str(Path.cwd()), "PYTHONPATH": paths}
+    environment = os.environ | own
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
