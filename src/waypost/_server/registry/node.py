@@ -35,8 +35,9 @@ from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.problems import Problems
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.expired_instances import ExpiredInstances
-from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
+from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.ticker import Ticker
@@ -115,9 +116,7 @@ class Node:
         self.cluster_version = ClusterVersion(self)
         self.problems.add(self.cluster_version.problems)
         self._liveness = Liveness(self)
-        self.sessions = self._liveness.sessions
         self.expired_instances = ExpiredInstances(lambda: self.catalog)
-        self.eviction_pause = self._liveness.pause
         self.files = Files()
         self.backup_schedule: Callable[[], BackupSchedule | None] = lambda: None
         self.native_addresses: tuple[str, ...] = ()
@@ -341,6 +340,16 @@ class Node:
         }
 
     # Freshness
+
+    @property
+    def sessions(self) -> OwnedSessions:
+        """The sessions that this node keeps alive."""
+        return self._liveness.sessions
+
+    @property
+    def eviction_pause(self) -> EvictionPause:
+        """The pause that keeps instances registered while many providers are silent."""
+        return self._liveness.pause
 
     @property
     def leases_expired(self) -> int:
