@@ -45,6 +45,7 @@ LANES = {
     # These take long to run or to import.
     "consensus/storage/test_crash_points.py": "processes",
     "integrations/test_asgi_hook.py": "processes",
+    "integrations/test_changed_libraries.py": "processes",
     "integrations/test_scenarios.py": "processes",
     "server/api/dns/test_fuzz.py": "processes",
     "server/api/native/test_fuzz.py": "processes",

@@ -11,9 +11,8 @@ Example::
 import asyncio
 import copy
 import sys
-from contextlib import nullcontext
 from contextvars import ContextVar
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
@@ -25,6 +24,7 @@ from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.aiohttp_connections import Attempt
+from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
@@ -121,9 +121,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             return await handler(request)
         if (failed := _failed.get()) is not None:
             _failed.set(None)
-            # aiohttp's retry is a new request object with the same timer.
-            timer = getattr(request, "_timer", request)
-            if request is not failed[0] and timer is getattr(failed[0], "_timer", None):
+            if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
                 raise failed[1]
         call = _AiohttpCall(router, route, request, handler)
         try:
@@ -131,6 +129,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             is_spent = getattr(request.body, "consumed", False)
             if request.method in IDEMPOTENT_METHODS and (len(call.tried) > 1 or is_spent):
+                if call_identity(request) is None:  # aiohttp never repeats after the base class.
+                    raise aiohttp.ClientConnectionError(str(error)) from error
                 _failed.set((request, error))
             raise
 
@@ -247,10 +247,16 @@ def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
 def _keep_tls(response: Any, host: str) -> None:
     """Prevent a redirect within the service from downgrading an https:// call."""
     if 300 <= response.status < 400:
-        headers = response.headers.copy()
+        read_only, headers = response.headers.__class__, response.headers.copy()
         headers["Location"] = with_scheme(headers["Location"], host, "https")
-        # The headers are read-only, and aiohttp caches the property that returns them.
-        response._headers = response._cache["headers"] = type(response.headers)(headers)
+        response.__class__ = _with_writable_headers(response.__class__)
+        response.headers = read_only(headers)
+
+
+@cache
+def _with_writable_headers(kind: type) -> type:
+    """Return a subclass of a response class in which ``headers`` is an ordinary attribute."""
+    return type(kind.__name__, (kind,), {"headers": None})
 
 
 @lru_cache(1_024)
@@ -267,12 +273,12 @@ async def _read_ahead(response: ClientResponse) -> None:
     room, _ = body.get_read_buffer_limits()
     if length is None or length > room or "Content-Encoding" in response.headers:
         return
+    if (timeout := total_timeout(response)) is None:
+        return
     try:
         if (error := body.exception()) is not None:
             raise error
-        with getattr(response, "_timer", nullcontext()):
-            # Unlike read(), wait_eof() ignores the session's total timeout, so run it under the
-            # response's timer.
+        with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
             await body.wait_eof()
     except BaseException:
         response.close()

@@ -24,7 +24,7 @@ from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.tls import declares_tls, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
-from waypost.integrations._outbound.urllib3_connections import POOL_CLASSES
+from waypost.integrations._outbound.urllib3_connections import use_instance_connections
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 from waypost.model import Instance
 
@@ -145,7 +145,7 @@ class _InstanceAdapter(HTTPAdapter):
         super().__init__()
         self._like = like
         self.poolmanager.connection_pool_kw = like.poolmanager.connection_pool_kw
-        self.poolmanager.pool_classes_by_scheme = POOL_CLASSES
+        use_instance_connections(self.poolmanager)
         self._address = {"host": instance.host, "port": instance.port}
         self._declares_tls = declares_tls(instance)
 

@@ -24,7 +24,7 @@ from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.tls import declares_tls, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
-from waypost.integrations._outbound.urllib3_connections import POOL_CLASSES
+from waypost.integrations._outbound.urllib3_connections import use_instance_connections
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
@@ -193,7 +193,7 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         scheme = "https" if declares_tls(instance) else named.scheme
         if (pool := pools.get(scheme)) is None:
             plain = urllib3.PoolManager(**named.options)
-            plain.pool_classes_by_scheme = POOL_CLASSES
+            use_instance_connections(plain)
             plain.connection_pool_kw.setdefault("server_hostname", named.host)
             pool = plain.connection_from_host(instance.host, instance.port, scheme)
             pools[scheme] = pool

@@ -147,7 +147,7 @@ def router_of(balancer: Balancer | None) -> "CallRouter":
             "specific registry, pass waypost.Balancer(registry).",
             field="balancer",
         )
-    return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
+    return (balancer or Balancer())._router  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 class CallRouter(ServiceNames):

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from importlib import import_module
 from time import monotonic
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from waypost._client.host_names import is_ip_address
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced
+from waypost.integrations._outbound.httpx_internals import wrap_network_backend
 from waypost.integrations._outbound.reuse import reuse_of
 from waypost.model import Instance
 
@@ -35,20 +35,17 @@ def as_stream_of(module: Any, wrapper: type) -> Any:
 class InstanceTransport:
     """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance."""
 
-    def __init__(self, module: Any, transport: Any, instance: Instance) -> None:
+    def __init__(self, module: Any, transport: Any, instance: Instance, http2: bool) -> None:
         self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.reuse = reuse_of(instance.host, instance.port)
         self.chunks_ended_s = -_FOLLOWS_S
-        # httpx does not pass httpcore's ``network_backend`` option on. If a later version renames
-        # these attributes, calls still work, but blocking calls are not hedged.
-        with suppress(AttributeError, ImportError):
-            pool = transport._pool
-            core = import_module(module.__name__.replace("httpx", "httpcore"))
-            if not isinstance(transport, module.AsyncBaseTransport):
-                pool._network_backend = Sliced(pool._network_backend, core, pool._http2)
-            elif not is_ip_address(instance.host):
-                pool._network_backend = _ResolvingBackend(core, pool._network_backend)
+        if not isinstance(transport, module.AsyncBaseTransport):
+            sliced = partial(Sliced, may_use_http2=http2)
+            wrap_network_backend(module, transport, sliced, "blocking calls are not hedged")
+        elif not is_ip_address(instance.host):
+            consequence = "a slow name lookup counts as a connect timeout"
+            wrap_network_backend(module, transport, _ResolvingBackend, consequence)
 
     def handle_request(self, request: Any) -> Any:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
@@ -119,7 +116,7 @@ class _ResolvingBackend:
     name server would make every instance look unreachable.
     """
 
-    def __init__(self, core: Any, backend: Any) -> None:
+    def __init__(self, backend: Any, core: Any) -> None:
         self._core, self._backend = core, backend
 
     def __getattr__(self, name: str) -> Any:

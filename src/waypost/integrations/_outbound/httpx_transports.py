@@ -32,6 +32,7 @@ from waypost.integrations._outbound.httpx_connections import (
     as_stream_of,
     lookup_limit_s,
 )
+from waypost.integrations._outbound.httpx_internals import proxy_transport
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
@@ -172,7 +173,10 @@ class _AnyTransport:
         make = getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
-        self._pools = InstancePools[Any](lambda at: InstanceTransport(module, make(**direct), at))
+        http2 = options.get("http2", False)
+        self._pools = InstancePools[Any](
+            lambda instance: InstanceTransport(module, make(**direct), instance, http2)
+        )
         self._state = TransportState(self._library, self._router, self._pools)
 
     @cached_property
@@ -186,8 +190,7 @@ class _AnyTransport:
         The transport is chosen in the same way as in a regular client, so proxy settings such as
         ``NO_PROXY`` apply.
         """
-        transport = self._plain_client._transport_for_url(url)
-        return self._direct if transport is self._plain_client._transport else transport
+        return proxy_transport(self._library.module, self._plain_client, url) or self._direct
 
     def _twin(self, kind: Any, request: Any) -> Any:
         """Return a transport with the same settings for the client that made ``request``.
@@ -212,7 +215,7 @@ class _AnyTransport:
     def _take_all(self) -> list[Any]:
         plain_client = vars(self).pop("_plain_client", None)
         own = [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
-        return own + [twin for twin in self._twins.values() if twin._prefix == self._prefix]
+        return own + [twin for twin in self._twins.values() if twin._prefix == self._prefix]  # noqa: SLF001
 
 
 @cache

@@ -16,6 +16,7 @@ import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
 from waypost.integrations._outbound.balanced_call import shorter
+from waypost.integrations._outbound.library_changes import warn_of_missing
 from waypost.integrations._outbound.reuse import reuse_of
 from waypost.integrations._outbound.sync_call import (
     SENT_AT_ONCE_BYTES,
@@ -30,6 +31,9 @@ connecting: Final = ContextVar[tuple[int, float]]("waypost_connecting", default=
 urllib3's connect timeout also applies while the request body is sent, so it cannot be shortened.
 """
 _UNSENT: Final = "waypost_unsent_by"
+_WITHOUT_CONNECTIONS: Final = (
+    "calls through urllib3 and requests are not hedged, and fail if their instance is unreachable"
+)
 
 if TYPE_CHECKING:
     _Base = connection.HTTPConnection
@@ -172,5 +176,14 @@ class HTTPSConnectionPool(urllib3.HTTPSConnectionPool):
     ConnectionCls: Any = _unless_replaced(HTTPSConnection, urllib3.HTTPSConnectionPool)
 
 
-POOL_CLASSES: Final[Any] = {"http": HTTPConnectionPool, "https": HTTPSConnectionPool}
-"""The value for ``PoolManager.pool_classes_by_scheme``."""
+def use_instance_connections(manager: Any) -> None:
+    """Make a ``PoolManager`` create the connections of this module.
+
+    urllib3 has no option for this, and does not document these two attributes.
+    """
+    if not hasattr(manager, "pool_classes_by_scheme"):
+        warn_of_missing(urllib3, "PoolManager.pool_classes_by_scheme", _WITHOUT_CONNECTIONS)
+    elif not hasattr(urllib3.HTTPConnectionPool, "ConnectionCls"):
+        warn_of_missing(urllib3, "HTTPConnectionPool.ConnectionCls", _WITHOUT_CONNECTIONS)
+    else:
+        manager.pool_classes_by_scheme = {"http": HTTPConnectionPool, "https": HTTPSConnectionPool}

@@ -40,7 +40,7 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port})
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()

@@ -22,6 +22,7 @@ from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import SUFFIX
 from waypost.integrations._outbound.tls import declares_tls
+from waypost.integrations.grpc._internals import is_disconnected, layers_of
 from waypost.model import Instance, validate_service
 
 POLL_S: Final = 0.05
@@ -31,7 +32,6 @@ Each poll only reads local memory, so frequent polling is cheap.
 """
 _NO_SIDE_EFFECTS: Final = 1
 """The ``idempotency_level`` of a method that only reads."""
-CONNECTING: Final = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
 Options = Sequence[tuple[str, Any]]
 _PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
@@ -46,12 +46,6 @@ _MESSAGE_ERRORS: Final = (
     "Invalid metadata",
 )
 """Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
-
-
-def layers_of(channel: Any) -> list[Any]:
-    """Return a blocking channel's interceptor wrappers, followed by the channel inside them."""
-    inner = getattr(channel, "_channel", None)
-    return [channel, *layers_of(inner)] if isinstance(inner, grpc.Channel) else [channel]
 
 
 def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
@@ -248,11 +242,8 @@ class GrpcCall(BalancedCall[Any]):
         """
         if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
             self.not_before_s = max(self.not_before_s, monotonic() + pushback_s)
-        core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
-        failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
-        has_failed = (
-            not self.method.channel.is_closed and core.check_connectivity_state(False) == failure
-        )
+        channel = self.method.channel.subs.of(self.route.service, endpoint).channel
+        has_failed = not self.method.channel.is_closed and is_disconnected(channel)
         if has_failed and (error.details() or "").startswith(
             ("failed to connect", "errors resolving")
         ):

@@ -14,14 +14,13 @@ import grpc
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.sync_call import SyncCall, current_side
+from waypost.integrations.grpc._internals import connects, layers_of, observe_calls, replace_inner
 from waypost.integrations.grpc._sub_channels import (
-    CONNECTING,
     POLL_S,
     GrpcCall,
     NamedChannel,
     NamedMethod,
     Options,
-    layers_of,
     method_classes,
 )
 from waypost.integrations.grpc._watchdog import watch, watchdog
@@ -77,7 +76,7 @@ def _instrumented(named: "_SyncChannel") -> grpc.Channel:
     unused.close()
     if not wrappers:
         return named
-    wrappers[-1]._channel = named
+    replace_inner(wrappers[-1], named)
     outermost: grpc.Channel = wrappers[0]
     return outermost
 
@@ -134,7 +133,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         start = self.method.at(self.route, endpoint)
         if side := self.may_hedge and current_side.get():
-            watch(start)
+            observe_calls(start, watch)
         if self.with_call:
             start = start.with_call
         options = self.options and self.attempt_options()
@@ -153,7 +152,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     def start(self, method: str) -> Any:
         try:
             for sub_channel in self.candidates():
-                if _connects(sub_channel, self.left_s):
+                if connects(sub_channel, self.left_s):
                     break
             call = self.open(method)
         except BaseException as error:
@@ -176,18 +175,6 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         if not call.add_callback(end):
             end()
         return call
-
-
-def _connects(sub_channel: Any, timeout_s: float | None) -> bool:
-    """Connect a channel. Return False if that fails, and True if it succeeds or time runs out.
-
-    This function uses the channel's core, because ``subscribe`` would start a thread.
-    """
-    core, ends_s = sub_channel._channel, time.time() + (inf if timeout_s is None else timeout_s)
-    connecting = [each.value[0] for each in CONNECTING]
-    while (state := core.check_connectivity_state(True)) in connecting and time.time() < ends_s:
-        core.watch_connectivity_state(state, time.time() + POLL_S)
-    return bool(state != grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0])
 
 
 class _SyncMethod(NamedMethod):

@@ -42,7 +42,7 @@ def serve(
     """
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
-    meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port})
     received: list[int] = []
     is_serving = True

@@ -10,10 +10,9 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
-import grpc
-
 from waypost._client.forks import after_fork
 from waypost.integrations._outbound.sync_call import LostRace, Side, current_side
+from waypost.integrations.grpc._internals import cancel
 
 _IDLE_S: Final = 10.0
 """How long the thread waits for another call before it exits, so that it is rarely restarted."""
@@ -71,7 +70,7 @@ def _check(side: Side, handle: Any) -> float:
     try:
         return call.check(is_hedge)
     except LostRace:
-        handle.cancel(grpc.StatusCode.CANCELLED.value[0], "Another attempt has won.")
+        cancel(handle, "Another attempt has won.")
         return _IDLE_S
 
 
@@ -79,24 +78,7 @@ watchdog: Final = _Watchdog()
 after_fork(watchdog.forget)
 
 
-class _WatchedCore:
-    """A wrapper around a channel of gRPC's core that passes each blocking call to the watchdog."""
-
-    def __init__(self, core: Any) -> None:
-        self._core = core
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._core, name)
-
-    def segregated_call(self, *arguments: Any) -> Any:
-        handle = self._core.segregated_call(*arguments)
-        if (side := current_side.get()) is not None:
-            watchdog.add(side, handle)
-        return handle
-
-
-def watch(method: Any) -> None:
-    """Have the watchdog check the blocking calls of a unary method."""
-    core = getattr(method, "_channel", None)
-    if core is not None and not isinstance(core, _WatchedCore):
-        method._channel = _WatchedCore(core)
+def watch(handle: Any) -> None:
+    """Have the watchdog check a blocking call that has just started, if it may be hedged."""
+    if (side := current_side.get()) is not None:
+        watchdog.add(side, handle)

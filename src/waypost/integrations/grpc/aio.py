@@ -16,8 +16,8 @@ from waypost.integrations._options import ServeOptions
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
+from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors
 from waypost.integrations.grpc._sub_channels import (
-    CONNECTING,
     POLL_S,
     GrpcCall,
     NamedChannel,
@@ -70,8 +70,7 @@ def channel(
         compression=compression,
         interceptors=for_instances,
     )
-    # The clients that Google's GAPIC generator writes append to this attribute of any channel.
-    vars(named)["_unary_unary_interceptors"] = for_instances
+    expose_interceptors(named, for_instances)
     return named
 
 

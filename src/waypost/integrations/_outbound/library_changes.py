@@ -1,0 +1,27 @@
+"""The warning that a client library lacks an attribute that an adapter relies on.
+
+Only the modules whose names end in ``internals`` use a library's private attributes, and ruff
+enforces this. If an attribute is missing, such a module warns and returns a safe result, so that
+calls keep working without the feature.
+"""
+
+import logging
+from typing import Any, Final
+
+log = logging.getLogger("waypost.integrations")
+_warned: Final[dict[tuple[str, str], object]] = {}
+
+
+def warn_of_missing(library: Any, attribute: str, consequence: str) -> None:
+    """Log, once per process, that a feature is lost because ``library`` lacks ``attribute``."""
+    name, claim = library.__name__, object()
+    if _warned.setdefault((name, consequence), claim) is claim:  # This is atomic among threads.
+        log.warning(
+            "%s %s has no %s, so %s. Upgrade Waypost, or install a version of %s that Waypost's "
+            "support matrix lists.",
+            name,
+            getattr(library, "__version__", "(unknown version)"),
+            attribute,
+            consequence,
+            name,
+        )

@@ -1,0 +1,109 @@
+"""All uses of the private attributes of gRPC's channels, and of its core."""
+
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+import grpc
+
+from waypost.integrations._outbound.library_changes import warn_of_missing
+
+CONNECTING: Final = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
+_CORE_CONNECTING: Final = [state.value[0] for state in CONNECTING]
+_CORE_FAILED: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0]
+_WATCH_S: Final = 0.05
+"""The longest wait in gRPC's core, which cannot be interrupted by Ctrl-C or the caller's limit."""
+_NOT_HEDGED: Final = "blocking gRPC calls are not hedged"
+
+
+def _attribute_of_inner(channel: object) -> str | None:
+    # Each tracer has its own wrapper class, so search by type instead of by name.
+    attributes: dict[str, object] = vars(channel)
+    inner = (name for name, value in attributes.items() if isinstance(value, grpc.Channel))
+    return next(inner, None)
+
+
+def layers_of(channel: Any) -> list[Any]:
+    """Return a blocking channel's interceptor wrappers, followed by the channel inside them."""
+    name = _attribute_of_inner(channel)
+    return [channel] if name is None else [channel, *layers_of(getattr(channel, name))]
+
+
+def replace_inner(wrapper: Any, channel: grpc.Channel) -> None:
+    """Make an interceptor wrapper from ``layers_of`` pass its calls to ``channel``."""
+    vars(wrapper)[_attribute_of_inner(wrapper)] = channel
+
+
+def expose_interceptors(channel: Any, interceptors: list[Any]) -> None:
+    """Give an asyncio channel the list to which the clients of Google's GAPIC generator append."""
+    channel._unary_unary_interceptors = interceptors
+
+
+def _state_functions(channel: Any) -> tuple[Any, Any] | None:
+    """Return the functions that read and await the state of a blocking channel, or None.
+
+    The public alternative, ``subscribe``, would start a thread.
+    """
+    try:
+        core = channel._channel
+        return core.check_connectivity_state, core.watch_connectivity_state
+    except AttributeError as error:
+        warn_of_missing(
+            grpc,
+            f"Channel.{error.name}",
+            "a blocking gRPC call to an unreachable instance is retried only if it is unary and "
+            "idempotent",
+        )
+        return None
+
+
+def is_disconnected(channel: Any) -> bool:
+    """Return True if a channel is known to have failed to connect."""
+    if isinstance(channel, grpc.aio.Channel):
+        return channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+    functions = _state_functions(channel)
+    return functions is not None and functions[0](False) == _CORE_FAILED
+
+
+def connects(channel: Any, timeout_s: float | None) -> bool:
+    """Connect a blocking channel. Return False if that is known to have failed in time."""
+    if (functions := _state_functions(channel)) is None:
+        return True
+    check, watch = functions
+    ends_s = time.time() + (inf if timeout_s is None else timeout_s)
+    while (state := check(True)) in _CORE_CONNECTING and time.time() < ends_s:
+        watch(state, time.time() + _WATCH_S)
+    return bool(state != _CORE_FAILED)
+
+
+class _ObservedCore:
+    """A wrapper around a channel of gRPC's core that reports each blocking call."""
+
+    def __init__(self, core: Any, on_call: Callable[[Any], None]) -> None:
+        self._core, self._start, self._on_call = core, core.segregated_call, on_call
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._core, name)
+
+    def segregated_call(self, *arguments: Any, **options: Any) -> Any:
+        handle = self._start(*arguments, **options)
+        if hasattr(handle, "cancel"):
+            self._on_call(handle)
+        else:
+            warn_of_missing(grpc, "SegregatedCall.cancel", _NOT_HEDGED)
+        return handle
+
+
+def observe_calls(method: Any, on_call: Callable[[Any], None]) -> None:
+    """Have a unary method pass the handle of each blocking call to ``on_call``."""
+    try:
+        if not isinstance(method._channel, _ObservedCore):
+            method._channel = _ObservedCore(method._channel, on_call)
+    except AttributeError as error:
+        warn_of_missing(grpc, f"{type(error.obj).__name__}.{error.name}", _NOT_HEDGED)
+
+
+def cancel(handle: Any, why: str) -> None:
+    """Cancel a blocking call from another thread, which gRPC's public API cannot do."""
+    handle.cancel(grpc.StatusCode.CANCELLED.value[0], why)
