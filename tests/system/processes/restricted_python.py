@@ -18,7 +18,6 @@ import socket
 import subprocess  # noqa: F401
 import sys
 import uuid  # noqa: F401
-from pathlib import Path
 from typing import NoReturn
 
 SERVER_MODULES = ("httptools", "uvloop", "zstandard")
@@ -53,9 +52,9 @@ def imitate_windows() -> None:
     for name in ("add_signal_handler", "remove_signal_handler", "add_reader", "add_writer"):
         setattr(asyncio.SelectorEventLoop, name, not_implemented)
 
-    from waypost.integrations._inbound import own_address
+    from waypost.integrations._inbound import own_sockets
 
-    own_address._DESCRIPTORS = Path("/no/dev/fd")
+    vars(own_sockets)["socket"] = sys.modules["_socket"]  # Its code for Windows needs psutil.
 
 
 if __name__ == "__main__":

@@ -5,18 +5,15 @@ as a metrics port or that of another application. Each port is therefore probed 
 names the service, and that only the wrapper of that service's application responds to.
 """
 
-import os
-import select
 import socket
 import ssl
-import stat
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from waypost._client.registration import EVERYWHERE
 from waypost._protocol.ip import is_loopback
+from waypost.integrations._inbound.own_sockets import SocketAddress, own_addresses
 
 PROBE_PATH: Final = "/.waypost-ready"
 PROBE_HEADER: Final = "x-waypost-ready"
@@ -26,8 +23,6 @@ _PROBE_S: Final = 1.0
 
 Probes go to the local machine and are retried, so a short timeout is enough.
 """
-_DESCRIPTORS: Final = Path("/dev/fd")
-"""The directory that lists this process's file descriptors. Windows has no equivalent."""
 
 
 class Listening(NamedTuple):
@@ -45,7 +40,7 @@ class Listening(NamedTuple):
     @staticmethod
     def at(name: Any, is_tls: bool = False) -> "Listening":
         """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
-        if isinstance(name, str | bytes):
+        if isinstance(name, str | bytes) or not name[1]:
             return Listening("", 0)
         return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
 
@@ -82,21 +77,19 @@ class AddressSearch:
 
         This call blocks while it probes the listening sockets.
         """
-        if not _DESCRIPTORS.is_dir():
-            return Listening("", self._port) if self._port and _accepts(self._port) else None
         # Sort the addresses so that all workers choose the same address.
-        names = sorted(
-            _listening_sockets().values(),
-            key=lambda name: (Listening.at(name).is_private, str(name)),
-        )
-        for found in map(Listening.at, names):
-            if self._port is not None and found.port in (self._port, 0):
-                return found
+        names = sorted(own_addresses(), key=_preference)
+        for name in names:
+            if (
+                self._port is not None
+                and name[1] in (self._port, 0)
+                and (not name[1] or _accepts(name))
+            ):
+                return Listening.at(name)
         for name in names:
             if Listening.at(name).port and name not in self._foreign_addresses:
-                # A timeout means that the server is listening but not accepting connections yet.
-                # Ignore the timeout, so that the next search probes this address again.
-                with suppress(TimeoutError):
+                # The server may not be accepting connections yet, so the next search tries again.
+                with suppress(TimeoutError, ConnectionRefusedError):
                     for is_tls in (False, True):
                         head = _send(self._probe, name, is_tls)
                         if f"\n{PROBE_HEADER}:" in head:
@@ -113,47 +106,18 @@ def is_listening(port: int | None = None) -> bool:
 
     Port 0 stands for a Unix socket.
     """
-    if not _DESCRIPTORS.is_dir():
+    return any(port in (None, own) for _, own in own_addresses())
+
+
+def _preference(name: SocketAddress) -> tuple[object, ...]:
+    found = Listening.at(name)
+    return not found.port, found.is_private, bool(found.host), name
+
+
+def _accepts(name: SocketAddress) -> bool:
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(name[0], name[0])
+    with suppress(OSError), socket.create_connection((host, name[1]), _PROBE_S):
         return True
-    return any(port in (None, Listening.at(name).port) for name in _listening_sockets().values())
-
-
-def has_unaccepted_connections() -> bool:
-    """Return True if a listening socket of this process has connections in its backlog.
-
-    Stopping the server now would reset those connections. The affected clients could not safely
-    retry, because they cannot determine whether their requests were processed.
-    """
-    if not _DESCRIPTORS.is_dir():
-        return False
-    waiting = select.poll()
-    for descriptor in _listening_sockets():
-        waiting.register(descriptor, select.POLLIN)
-    return bool(waiting.poll(0))
-
-
-def _listening_sockets() -> dict[int, Any]:
-    names: dict[int, Any] = {}
-    for descriptor in map(int, os.listdir(_DESCRIPTORS)):  # noqa: PTH208
-        with suppress(OSError):
-            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                # SOCK_NONBLOCK keeps Python from changing the socket's blocking mode, even if a
-                # default timeout is set. Gevent's socket class would change the mode too.
-                kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
-                borrowed = socket.SocketType(type=kind, fileno=descriptor)
-                try:
-                    if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                        names[descriptor] = borrowed.getsockname()
-                finally:
-                    borrowed.detach()
-    return names
-
-
-def _accepts(port: int) -> bool:
-    """Return True if a server on this machine accepts connections on the port."""
-    for host in ("127.0.0.1", "::1", socket.gethostname()):
-        with suppress(OSError), socket.create_connection((host, port), _PROBE_S):
-            return True
     return False
 
 
@@ -175,7 +139,7 @@ def _send(request: bytes, name: Any, is_tls: bool) -> str:
                 head += line.decode("latin-1").lower() + "\n"
                 if not head.startswith("http/"):  # Another protocol may never send an empty line.
                     break
-    except TimeoutError:
+    except (TimeoutError, ConnectionRefusedError):
         raise
     except OSError:
         pass

@@ -36,11 +36,8 @@ from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.own_address import (
-    Listening,
-    has_unaccepted_connections,
-    is_listening,
-)
+from waypost.integrations._inbound.own_address import Listening, is_listening
+from waypost.integrations._inbound.own_sockets import has_unaccepted_connections
 from waypost.integrations._inbound.readiness import Readiness, required
 from waypost.integrations._inbound.workers import (
     SharedInstance,
