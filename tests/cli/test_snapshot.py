@@ -129,7 +129,7 @@ def test_restore_to_a_mount_point_suggests_a_subdirectory(
     saved: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (volume := tmp_path / "volume").mkdir()
-    monkeypatch.setattr(Path, "is_mount", lambda path: path == volume)
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == volume)
 
     with pytest.raises(Invalid, match="volume/data"):
         restore(saved, volume, name="a")

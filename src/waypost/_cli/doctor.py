@@ -25,6 +25,7 @@ from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
 from waypost._client.host_names import server_names, try_each
+from waypost._consensus.storage.files import open_file, sync_file, write_at
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
@@ -265,7 +266,8 @@ def check_port(name: str, port: int) -> Finding:
 def check_disk(directory: Path) -> list[Finding]:
     """Check the free space, file system type and fsync latency of a data directory."""
     there = directory.absolute()
-    while not there.is_dir():  # If the directory does not exist yet, check its parent.
+    # If the directory does not exist yet, check its parent. On Windows, a drive may be missing.
+    while not there.is_dir() and there != there.parent:
         there = there.parent
     found = [_check_room(there)]
     kind = file_system_of(there)
@@ -311,17 +313,17 @@ def judge_fsyncs(took: list[float]) -> Finding:
 def time_fsyncs(directory: Path) -> list[float]:
     """Time a series of small synced writes and return the sorted latencies in milliseconds."""
     path = directory / f".waypost-doctor-{os.getpid()}"
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    file = open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
     took: list[float] = []
     try:
         path.unlink()
         block = os.urandom(FSYNC_BYTES)
-        os.pwrite(file, bytes(FSYNC_BYTES * FSYNCS), 0)
-        os.fsync(file)
+        write_at(file, (bytes(FSYNC_BYTES * FSYNCS),), 0)
+        sync_file(file)
         for turn in range(FSYNCS):
             began = time.perf_counter()
-            os.pwrite(file, block, turn * FSYNC_BYTES)
-            os.fdatasync(file)
+            write_at(file, (block,), turn * FSYNC_BYTES)
+            sync_file(file)
             took.append((time.perf_counter() - began) * 1000)
     finally:
         os.close(file)

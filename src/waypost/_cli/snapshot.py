@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -17,7 +16,7 @@ from waypost._cli.client_calls import report_failure
 from waypost._cli.options import is_given, json_option, server_option
 from waypost._cli.terminal import echo, sentence, warn
 from waypost._client.admin import read_backup
-from waypost._protocol.files import sync_to_disk
+from waypost._consensus.storage.files import sync_file, sync_to_disk
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
 if TYPE_CHECKING:
@@ -91,7 +90,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
             raise CorruptData(
                 f"The downloaded snapshot is corrupt. {sentence(found.damage)} Try again."
             )
-        part.rename(file)
+        part.replace(file)
         sync_to_disk(file.absolute().parent)
     except WaypostError as error:
         return report_failure(error, f"save a snapshot to {file}", by_http or server)
@@ -133,7 +132,7 @@ async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
                 rate = output.size_text(int(written / (now - began)))
                 click.echo(f"\r{output.size_text(written)}, {rate}/s \x1b[K", nl=False, err=True)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     if is_shown:
         click.echo("\r\x1b[K", nl=False, err=True)
 

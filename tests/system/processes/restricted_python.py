@@ -43,6 +43,8 @@ def not_implemented(*_: object) -> NoReturn:
 
 
 def imitate_windows() -> None:
+    import waypost._consensus.storage.files  # noqa: F401  (its Windows half needs Windows)
+
     # httpcore imports Trio if it is installed, and Trio would choose its Unix implementation.
     sys.modules.update(dict.fromkeys([*UNIX_MODULES, "trio"]))
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)

@@ -15,17 +15,23 @@ Multiple threads may use a disk concurrently, as long as they use different file
 
 import contextlib
 import errno
-import fcntl
 import os
+import sys
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
+from waypost._consensus.storage.files import (
+    File,
+    open_directory,
+    open_file,
+    read_at,
+    sync_file,
+    try_lock,
+    write_at,
+)
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")
-
-File = int
-"""The handle of an open file."""
 
 LOCK_NAME = "lock"
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
@@ -38,7 +44,6 @@ _RESERVE = 16
 Without a reserve, client connections could use up all descriptors. A small number is enough,
 because only a few storage files are open at a time.
 """
-_FULLFSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 
 
 class Disk(Protocol):
@@ -91,9 +96,15 @@ class RealDisk:
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self.root = os.fspath(root)
         os.makedirs(self.root, mode=0o700, exist_ok=True)
-        self._dir = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
+        self._dir = open_directory(self.root)
+        # Names are relative to the open directory, so that a directory that is moved or replaced
+        # cannot be mistaken for it. Windows has no such calls.
+        self._dir_fd: File | None = self._dir
+        self._prefix = ""
+        if sys.platform == "win32":
+            self._dir_fd, self._prefix = None, os.path.join(os.path.abspath(self.root), "")
         try:
-            self._lock = _lock(self.root, self._dir)
+            self._lock = _lock(self.root, self._open(LOCK_NAME, os.O_RDWR | os.O_CREAT))
         except BaseException:
             os.close(self._dir)
             raise
@@ -118,6 +129,15 @@ class RealDisk:
                     raise
                 os.close(self._reserve.pop())
 
+    def _open(self, name: str, flags: int) -> File:
+        """Open a file with ``flags``, or only for reading if it cannot be written."""
+        try:
+            return open_file(self._prefix + name, flags, self._dir_fd)
+        except OSError as error:
+            if error.errno not in (*NO_ROOM, errno.EACCES):
+                raise
+            return open_file(self._prefix + name, os.O_RDONLY, self._dir_fd)
+
     def shut(self) -> None:
         """Close the directory and release its lock."""
         while self._reserve:
@@ -127,26 +147,26 @@ class RealDisk:
 
     def names(self) -> list[str]:
         """Return the names of all files except the lock, sorted."""
-        names = self._with_a_file(lambda: os.listdir(self._dir))
+        names = self._with_a_file(lambda: os.listdir(self._prefix or self._dir))
         self._keep_reserve()
         return sorted(name for name in names if name != LOCK_NAME)
 
     def create(self, name: str, size: int) -> File:
         """Create a file and preallocate its space. If that fails, no file is left behind."""
-        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        file = self._with_a_file(lambda: os.open(name, flags, 0o600, dir_fd=self._dir))
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+        file = self._with_a_file(lambda: open_file(self._prefix + name, flags, self._dir_fd))
         try:
             if size:
                 _reserve(file, size)
         except OSError:
             os.close(file)
-            os.unlink(name, dir_fd=self._dir)
+            os.unlink(self._prefix + name, dir_fd=self._dir_fd)
             raise
         return file
 
     def open(self, name: str) -> File:
         """Open a file and evict its cached pages, so that reads come from the device."""
-        file = self._with_a_file(lambda: _open(name, os.O_RDWR, self._dir))
+        file = self._with_a_file(lambda: self._open(name, os.O_RDWR))
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
         return file
@@ -160,38 +180,22 @@ class RealDisk:
         return read_at(file, offset, size)
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write the buffers with ``pwritev``, continuing after any partial write."""
+        """Write the buffers consecutively, starting at ``offset``."""
         for start in range(0, len(buffers), _BUFFERS_MAX):
-            some = buffers[start : start + _BUFFERS_MAX]
-            size = sum(map(len, some))
-            done = os.pwritev(file, some, offset)
-            if done < size:
-                rest = memoryview(b"".join(some))
-                while done < size:
-                    count = os.pwrite(file, rest[done:], offset + done)
-                    if not count:
-                        raise OSError(errno.EIO, "The write made no progress")
-                    done += count
-            offset += size
+            offset += write_at(file, buffers[start : start + _BUFFERS_MAX], offset)
 
     def sync(self, file: File) -> None:
-        """Flush a file to disk with ``fdatasync``.
-
-        On macOS, use ``F_FULLFSYNC`` instead, which also flushes the drive's cache.
-        """
-        if _FULLFSYNC is None:
-            os.fdatasync(file)
-        else:
-            fcntl.fcntl(file, _FULLFSYNC)
+        sync_file(file)
 
     def rename(self, old: str, new: str) -> None:
-        os.rename(old, new, src_dir_fd=self._dir, dst_dir_fd=self._dir)
+        folder = self._dir_fd
+        os.replace(self._prefix + old, self._prefix + new, src_dir_fd=folder, dst_dir_fd=folder)
 
     def unlink(self, name: str) -> None:
-        os.unlink(name, dir_fd=self._dir)
+        os.unlink(self._prefix + name, dir_fd=self._dir_fd)
 
     def sync_names(self) -> None:
-        os.fsync(self._dir)
+        sync_file(self._dir, is_directory=True)
 
 
 def discard(disk: Disk, name: str) -> None:
@@ -201,16 +205,6 @@ def discard(disk: Disk, name: str) -> None:
     except OSError as error:
         if error.errno not in NO_ROOM:
             raise
-
-
-def read_at(file: File, offset: int, size: int) -> bytes:
-    """Read ``size`` bytes at ``offset``, retrying short reads until the file ends."""
-    parts: list[bytes] = []
-    while size > 0 and (part := os.pread(file, min(size, 1 << 30), offset)):
-        parts.append(part)
-        offset += len(part)
-        size -= len(part)
-    return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
 def _reserve(file: File, size: int) -> None:
@@ -224,35 +218,26 @@ def _reserve(file: File, size: int) -> None:
         else:
             return
     for offset in range(0, size, len(_ZEROS)):
-        os.pwrite(file, _ZEROS[: size - offset], offset)
+        write_at(file, (_ZEROS[: size - offset],), offset)
 
 
-def _open(name: str, flags: int, directory: File) -> File:
-    """Open a file with ``flags``, or only for reading if it cannot be written."""
+def _lock(root: str, file: File) -> File:
+    """Lock the directory's lock file. Raise ``Invalid`` if another process holds the lock."""
     try:
-        return os.open(name, flags | os.O_CLOEXEC, 0o600, dir_fd=directory)
-    except OSError as error:
-        if error.errno not in (*NO_ROOM, errno.EACCES):
-            raise
-        return os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory)
-
-
-def _lock(root: str, directory: File) -> File:
-    """Lock the directory. Raise ``Invalid`` if another process holds the lock."""
-    file = _open(LOCK_NAME, os.O_RDWR | os.O_CREAT, directory)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        holder = os.pread(file, 32, 0).decode("ascii", "replace").strip() or "unknown"
-        os.close(file)
-        raise Invalid(
-            f"The data directory {root} is in use by process {holder}. Stop that process, or use "
-            "a separate directory for this node.",
-            field="data directory",
-        ) from None
+        if not try_lock(file):
+            raise Invalid(
+                f"The data directory {root} is in use by process {lock_holder(file)}. Stop that "
+                "process, or use a separate directory for this node.",
+                field="data directory",
+            )
     except BaseException:
         os.close(file)
         raise
     with contextlib.suppress(OSError):  # The process id only improves the message above.
-        os.ftruncate(file, os.pwrite(file, f"{os.getpid()}\n".encode(), 0))
+        os.ftruncate(file, write_at(file, (f"{os.getpid()}\n".encode(),), 0))
     return file
+
+
+def lock_holder(file: File) -> str:
+    """Return the process id in a lock file."""
+    return read_at(file, 0, 32).decode("ascii", "replace").strip() or "unknown"

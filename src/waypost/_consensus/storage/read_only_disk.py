@@ -5,12 +5,12 @@ deletes temporary files left by a crash, but this view only hides them.
 """
 
 import errno
-import fcntl
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from waypost._consensus.storage.disk import LOCK_NAME, File, read_at
+from waypost._consensus.storage.disk import LOCK_NAME, lock_holder
+from waypost._consensus.storage.files import File, open_file, read_at, try_lock
 
 
 class ReadOnlyDisk:
@@ -32,19 +32,16 @@ class ReadOnlyDisk:
         """Return the id of the process that has locked the directory, or "" if none has."""
         try:
             with (self._root / LOCK_NAME).open("rb") as lock:
-                try:
-                    fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    return lock.read(32).decode("ascii", "replace").strip() or "unknown"
+                is_free = try_lock(lock.fileno(), is_shared=True)
+                return "" if is_free else lock_holder(lock.fileno())
         except OSError:
             return ""
-        return ""
 
     def create(self, name: str, size: int) -> File:  # noqa: ARG002
         raise _refusal(name)
 
     def open(self, name: str) -> File:
-        return os.open(self._root / name, os.O_RDONLY | os.O_CLOEXEC)
+        return open_file(self._root / name, os.O_RDONLY)
 
     def close(self, file: File) -> None:
         os.close(file)

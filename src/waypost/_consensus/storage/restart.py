@@ -15,7 +15,8 @@ import msgspec
 
 from waypost._consensus.core.contract import NO_BALLOT, Boot, HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.disk import Disk, File, discard
+from waypost._consensus.storage.disk import Disk, discard
+from waypost._consensus.storage.files import File
 from waypost._consensus.storage.heads import VERSION, SegmentHead, decode_head, head_version
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,

@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
-from waypost._consensus.storage.disk import NO_ROOM, Disk, File
+from waypost._consensus.storage.disk import NO_ROOM, Disk
+from waypost._consensus.storage.files import File
 from waypost._consensus.storage.heads import SegmentHead, encode_head
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,

@@ -6,6 +6,7 @@ here, so that each of them produces one error that names the file and the fix.
 
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -67,6 +68,8 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
             f"{path} is not a {'directory' if is_folder else 'regular file'}. Move it away, and "
             "restore the original from a backup if you have one."
         )
+    if sys.platform == "win32":  # There, os.access ignores the permissions.
+        return
     needs = os.R_OK | os.X_OK if is_folder else os.R_OK
     # A node can serve reads from a read-only file system, which no permission would make writable.
     if is_folder and not os.statvfs(path).f_flag & os.ST_RDONLY:

@@ -5,6 +5,7 @@ id and log history id (lineage) are all new, so other nodes and clients cannot m
 cluster for the old one. The directory has a temporary name until all of its contents are durable.
 """
 
+import os
 import secrets
 import shutil
 from pathlib import Path
@@ -15,10 +16,10 @@ from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta,
 from waypost._consensus.core.entry import KIND_BATCH, Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.disk import RealDisk
+from waypost._consensus.storage.files import sync_to_disk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
-from waypost._protocol.files import sync_to_disk
 from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -82,7 +83,7 @@ def restore(
             "is overwritten.",
             field="data directory",
         )
-    if data_dir.is_mount():
+    if os.path.ismount(data_dir):
         raise Invalid(
             f"The data directory {data_dir} is a mount point, so it cannot be replaced atomically. "
             f"Restore to {data_dir / 'data'}, and start the node with that --data-dir.",
@@ -122,6 +123,8 @@ def restore(
         secret = generate_cluster_secret()
     if secret:
         NodeKeys(str(making), name).use(ClusterSecret(secret))
+    if data_dir.exists():
+        data_dir.rmdir()  # Windows does not replace a directory, even an empty one.
     making.rename(data_dir)
     sync_to_disk(data_dir.absolute().parent)
     return Restored(

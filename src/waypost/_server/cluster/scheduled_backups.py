@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from waypost._protocol.files import sync_to_disk
+from waypost._consensus.storage.files import sync_to_disk
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
@@ -127,7 +127,7 @@ class ScheduledBackups:
         if found.damage or contents is None:
             raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
         now = datetime.now(UTC)
-        part.rename(self._folder / f"{self._prefix}{now:{_STAMP}}.snap")
+        part.replace(self._folder / f"{self._prefix}{now:{_STAMP}}.snap")
         sync_to_disk(self._folder)
         known = self._known()
         for each in known.keys() - worth_keeping(known, now):

@@ -41,7 +41,7 @@ class WatchedDisk(RealDisk):
         self._segments.discard(old)
         super().rename(old, new)
         if fnmatch(new, _SEGMENTS):
-            self._active = new, os.stat(new, dir_fd=self._dir).st_ino
+            self._active = new, os.stat(self._prefix + new, dir_fd=self._dir_fd).st_ino
             self._segments.add(new)
 
     def unlink(self, name: str) -> None:

@@ -4,10 +4,11 @@ import os
 import secrets
 import ssl
 import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any
 
-from waypost._protocol.files import sync_to_disk
+from waypost._consensus.storage.files import open_file, sync_file, sync_to_disk, write_at
 
 
 def create_private(path: Path, content: bytes) -> None:
@@ -34,17 +35,20 @@ def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
     Python's ``ssl`` module can only load keys from a file. An in-memory file is used where
     possible, so that the key is not written to disk.
     """
-    with _file_in_memory() as file:
-        file.write(key + b"\n" + chain)
-        file.flush()
-        name = file.name if isinstance(file.name, str) else f"/proc/self/fd/{file.name}"
-        context.load_cert_chain(name, password="")  # Keep OpenSSL from prompting for a password.
+    with _temporary_file() as path:
+        path.write_bytes(key + b"\n" + chain)
+        context.load_cert_chain(path, password="")  # Keep OpenSSL from prompting for a password.
 
 
-def _file_in_memory() -> IO[Any]:
+@contextmanager
+def _temporary_file() -> Generator[Path]:
     if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("waypost"), "wb")
-    return tempfile.NamedTemporaryFile()
+        with os.fdopen(os.memfd_create("waypost"), "wb") as file:
+            yield Path(f"/proc/self/fd/{file.fileno()}")
+    else:
+        # On Windows, OpenSSL could not open a NamedTemporaryFile while it is open here.
+        with tempfile.TemporaryDirectory() as folder:
+            yield Path(folder, "key.pem")
 
 
 def _write_temporary(path: Path, content: bytes) -> Path:
@@ -52,10 +56,10 @@ def _write_temporary(path: Path, content: bytes) -> Path:
     for folder in (path.parent.parent, path.parent):
         folder.mkdir(0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
-    file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    file = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
     try:
-        os.write(file, content)
-        os.fsync(file)
+        write_at(file, (content,), 0)
+        sync_file(file)
     except OSError:
         temporary.unlink()
         raise

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._consensus.storage.files import sync_file
 from waypost._protocol.commands import (
     Command,
     Operation,
@@ -278,7 +279,7 @@ class _LineFiles:
                 if last and self._gaps_line is not None:
                     file.write(self._gaps_line(last))
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             merged.replace(newer)
         finally:
             merged.unlink(missing_ok=True)

@@ -1,0 +1,152 @@
+"""The file system calls that differ between Linux, macOS and Windows.
+
+Windows has no reads and writes at an offset, so they move the file's position there. A descriptor
+must therefore not be used by two threads at the same time.
+"""
+
+import errno
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+File = int
+"""The handle of an open file."""
+
+_READ_BYTES_MAX: Final = 1 << 30
+"""The size of one read. macOS and Windows reject reads of 2 GiB or more."""
+
+if sys.platform == "win32":
+    import ctypes
+    import msvcrt
+    from ctypes import wintypes
+
+    # The numbers are from the documentation of CreateFileW and LockFile.
+    _READ, _WRITE, _SHARE_ALL, _BACKUP_SEMANTICS = 0x80000000, 0x40000000, 7, 0x02000000
+    _DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, 0: 3, os.O_CREAT: 4}
+    _LOCK_VIOLATION: Final = 33
+    _LOCKED_OFFSET: Final = 1 << 20
+    """The byte that is locked. It lies beyond the content, because it cannot be read."""
+    _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+    _create_file = _kernel.CreateFileW
+    _create_file.restype = wintypes.HANDLE
+    _create_file.argtypes = (
+        *(wintypes.LPCWSTR, wintypes.DWORD, wintypes.DWORD, wintypes.LPVOID),
+        *(wintypes.DWORD, wintypes.DWORD, wintypes.HANDLE),
+    )
+
+    def open_file(path: str | Path, flags: int, dir_fd: File | None = None) -> File:
+        """Open a file in binary mode. Unlike ``os.open``, allow renaming it while it is open."""
+        assert dir_fd is None, "Windows has no paths that are relative to a descriptor."
+        access = _READ | _WRITE if flags & os.O_RDWR else _READ
+        disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_EXCL)]
+        name = os.fspath(path)
+        handle = _create_file(name, access, _SHARE_ALL, None, disposition, _BACKUP_SEMANTICS, None)
+        if handle == wintypes.HANDLE(-1).value:
+            error = ctypes.WinError(ctypes.get_last_error())
+            error.filename = name
+            raise error
+        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+    def open_directory(path: str | Path) -> File:
+        """Open a directory with write access, which Windows requires for ``sync_file``.
+
+        etcd syncs its directories in the same way (``OpenDir`` in its package ``fileutil``).
+        """
+        return open_file(path, os.O_RDWR)
+
+    def try_lock(file: File, *, is_shared: bool = False) -> bool:  # noqa: ARG001
+        """Lock a file until it is closed. Return False if it is locked already."""
+        handle = wintypes.HANDLE(msvcrt.get_osfhandle(file))
+        if _kernel.LockFile(handle, _LOCKED_OFFSET, 0, 1, 0):
+            return True
+        if ctypes.get_last_error() != _LOCK_VIOLATION:
+            raise ctypes.WinError(ctypes.get_last_error())
+        return False
+
+    def _read(file: File, size: int, offset: int) -> bytes:
+        os.lseek(file, offset, os.SEEK_SET)
+        return os.read(file, size)
+
+    def _write(file: File, buffers: Sequence[bytes | memoryview], offset: int) -> int:
+        os.lseek(file, offset, os.SEEK_SET)
+        return os.write(file, b"".join(buffers))
+
+    def sync_file(file: File, *, is_directory: bool = False) -> None:  # noqa: ARG001
+        """Make the content and size of a file, or the names in a directory, durable."""
+        os.fsync(file)
+
+else:
+    import fcntl
+
+    def open_file(path: str | Path, flags: int, dir_fd: File | None = None) -> File:
+        """Open a file. A new file is accessible only to its owner."""
+        return os.open(path, flags, 0o600, dir_fd=dir_fd)
+
+    def open_directory(path: str | Path) -> File:
+        """Open a directory for ``sync_file``."""
+        return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+
+    def try_lock(file: File, *, is_shared: bool = False) -> bool:
+        """Lock a file until it is closed. Return False if it has a conflicting lock."""
+        try:
+            fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    _read = os.pread
+
+    def _write(file: File, buffers: Sequence[bytes | memoryview], offset: int) -> int:
+        if hasattr(os, "pwritev"):  # macOS has it since version 11.
+            return os.pwritev(file, buffers, offset)
+        return os.pwrite(file, b"".join(buffers), offset)
+
+    def sync_file(file: File, *, is_directory: bool = False) -> None:
+        """Make the content and size of a file, or the names in a directory, durable."""
+        # On macOS, fsync leaves the data in the drive's cache (see fsync(2)).
+        if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+            try:
+                fcntl.fcntl(file, full_sync)
+            except OSError as error:
+                if error.errno != errno.ENOTSUP:  # Network file systems offer only fsync.
+                    raise
+            else:
+                return
+        sync = os.fsync if is_directory else getattr(os, "fdatasync", os.fsync)
+        sync(file)
+
+
+def read_at(file: File, offset: int, size: int) -> bytes:
+    """Read ``size`` bytes at ``offset``, retrying short reads until the file ends."""
+    parts: list[bytes] = []
+    while size > 0 and (part := _read(file, min(size, _READ_BYTES_MAX), offset)):
+        parts.append(part)
+        offset += len(part)
+        size -= len(part)
+    return parts[0] if len(parts) == 1 else b"".join(parts)
+
+
+def write_at(file: File, buffers: Sequence[bytes | memoryview], offset: int) -> int:
+    """Write the buffers at ``offset``, continuing after any partial write. Return their size."""
+    size = sum(map(len, buffers))
+    done = _write(file, buffers, offset)
+    if done < size:
+        rest = memoryview(b"".join(buffers))
+        while done < size:
+            count = _write(file, (rest[done:],), offset + done)
+            if not count:
+                raise OSError(errno.EIO, "The write made no progress")
+            done += count
+    return size
+
+
+def sync_to_disk(path: Path) -> None:
+    """Make the content of a file, or the names in a directory, durable."""
+    is_directory = path.is_dir()
+    file = open_directory(path) if is_directory else open_file(path, os.O_RDWR)
+    try:
+        sync_file(file, is_directory=is_directory)
+    finally:
+        os.close(file)
