@@ -20,7 +20,6 @@ import asyncio
 import ipaddress
 import os
 import secrets
-import socket
 import weakref
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -39,6 +38,7 @@ from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.os_errors import failure_reason
 from waypost.errors import (
     ERRORS_BY_CODE,
     Invalid,
@@ -306,7 +306,9 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all pending requests."""
         self._why = self._why or (
-            _why(exc) if isinstance(exc, OSError) else str(exc or "closed by the registry")
+            failure_reason(exc)
+            if isinstance(exc, OSError)
+            else str(exc or "closed by the registry")
         )
         self._transport = None
         if self._watchman is not None:
@@ -502,7 +504,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         connection.abort(why := f"{what} within {timeout_s:g} s")
         raise (SlowHandshake if tls_began.is_set() else Unavailable)(why) from None
     except OSError as error:
-        raise Unavailable(_why(error)) from error
+        raise Unavailable(failure_reason(error)) from error
     except UnicodeError as error:
         raise Unavailable(f"invalid host name: {error}") from error
     except msgspec.MsgspecError as error:
@@ -545,12 +547,6 @@ def error_of(fault: wire.Fault) -> WaypostError:
     if kind is Overloaded:
         return Overloaded(fault.message, retry_after=fault.retry_after)
     return kind(fault.message)
-
-
-def _why(error: OSError) -> str:
-    if isinstance(error, socket.gaierror) or error.errno is None:
-        return (error.strerror or str(error)).lower()
-    return os.strerror(error.errno).lower()  # Omit the address that asyncio puts in its message.
 
 
 def _ignore(kind: int, frame_id: int, body: bytes) -> None:

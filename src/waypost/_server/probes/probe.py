@@ -7,7 +7,6 @@ hangs or floods the connection therefore cannot delay the probes of other target
 
 import asyncio
 import contextlib
-import os
 import ssl
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -16,6 +15,7 @@ import msgspec
 
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.os_errors import failure_reason
 from waypost._server.probes import grpc_probe, http_probe
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.script_probe import Scripts
@@ -228,7 +228,6 @@ def _head(check: Check) -> str:
 
 
 def _describe_error(error: Exception) -> str:
-    number = getattr(error, "errno", None) or 0
-    if isinstance(error, ssl.SSLError) or number <= 0:
-        return str(error)[:500] or type(error).__name__
-    return os.strerror(number).lower()
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return failure_reason(error)
+    return str(error)[:500] or type(error).__name__

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.wire import Verified
 from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
@@ -77,11 +77,8 @@ class Reachability:
         except TimeoutError:
             return Verified(False, f"{target} did not respond within 1 s.{hint}", seen_as)
         except OSError as error:
-            # Prefer the operating system's message, because the error text differs between event
-            # loop implementations.
-            number = error.errno or 0
-            why = os.strerror(number) if number > 0 else error.strerror or str(error)
-            return Verified(False, f"Cannot connect to {target} ({why.lower()}).{hint}", seen_as)
+            why = failure_reason(error)
+            return Verified(False, f"Cannot connect to {target} ({why}).{hint}", seen_as)
         # UnicodeError means that the host name is not valid in IDNA (RFC 5891, section 4.4).
         except UnicodeError as error:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
