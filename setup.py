@@ -43,7 +43,7 @@ class SdistWithCommit(sdist):
 COMMANDS = {"build_py": BuildWithCommit, "sdist": SdistWithCommit}
 
 is_wanted = os.environ.get("WAYPOST_PURE", "") in ("", "0")
-# Free-threaded Python has no limited API, and Windows runs only the client, which needs no C code.
+# Free-threaded Python has no limited API, and the C code is not written for Windows.
 is_supported = not sysconfig.get_config_var("Py_GIL_DISABLED") and sys.platform != "win32"
 
 if is_wanted and is_supported:

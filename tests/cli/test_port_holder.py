@@ -57,4 +57,4 @@ def test_a_long_command_is_cut(tmp_path: Path) -> None:
     holder = find_holder(8300, proc)
 
     assert holder is not None
-    assert len(holder.command) == 80
+    assert str(holder).endswith(f"({'x' * 77}...)")

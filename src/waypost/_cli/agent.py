@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from waypost._cli import exits
+from waypost._cli import exits, signals
 from waypost._cli.options import address_option
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.log import log_to_stderr
@@ -123,12 +123,12 @@ def agent(server: str, verbose: int, **options: Any) -> int:
 
 async def _run(config: AgentConfig) -> None:
     running, stopping = Agent(config), asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signals.on_signals(signals.STOP, lambda _: stopping.set())
+    for number in signals.HANGUP:
+        signal.signal(number, signal.SIG_IGN)
     try:
         await running.start()
-        with contextlib.suppress(BrokenPipeError):
+        with contextlib.suppress(OSError):
             click.echo(_ready_line(running))
         notify_systemd("READY=1")
         await running.run_until(stopping)

@@ -8,6 +8,7 @@ import contextlib
 import errno
 import gc
 import importlib
+import io
 import os
 import sys
 from pathlib import Path
@@ -165,6 +166,11 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
             # socket could reuse the file descriptor and receive output that was meant for the
             # stream.
             setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (stays open until exit)
+    if sys.platform == "win32":
+        # The default encoding of a pipe or file cannot represent most characters.
+        for output in (sys.stdout, sys.stderr):
+            if isinstance(output, io.TextIOWrapper):
+                output.reconfigure(encoding="utf-8", errors=output.errors)
     # Most commands import their modules, do little work and exit, so they create almost no garbage.
     # Avoid garbage collection during the imports and at interpreter shutdown, where it would take a
     # fifth of the total run time.
@@ -183,7 +189,9 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
 def run(command: click.Command = commands, name: str = "waypost") -> int:
     """Run the command in ``sys.argv``, print any error as one line, and return the exit code."""
     try:
-        code = command.main(prog_name=name, standalone_mode=False) or exits.OK
+        # On Windows, click would replace a grant such as '*' with the names of files.
+        code = command.main(prog_name=name, standalone_mode=False, windows_expand_args=False)
+        code = code or exits.OK
         # Ignore the error if the process that was reading our output, such as `head`, has exited.
         with contextlib.suppress(BrokenPipeError):
             sys.stdout.flush()

@@ -137,10 +137,18 @@ def is_given(option: str) -> bool:
 
 def _by_socket(data_dir: Path | None) -> str:
     from waypost._server.transport.operator_socket import (
+        HAS_OPERATOR_SOCKET,
         find_operator_connection_string,
         operator_connection_string,
     )
 
+    if data_dir is not None and not HAS_OPERATOR_SOCKET:
+        from waypost._server.pki.node_keys import secret_path
+
+        raise click.UsageError(
+            "--data-dir connects through a Unix socket, which is not available on Windows. Use "
+            f"--server instead, with --secret-file {secret_path(data_dir)} for a secured registry."
+        )
     try:
         return (
             find_operator_connection_string()

@@ -1,13 +1,14 @@
 """Helpers for finding out whether a port is in use and which process is listening on it.
 
 The lookup uses Linux's /proc (see proc(5)). ``net/tcp`` lists the inode of the listening socket,
-and the owning process has a link to that inode in its ``fd`` directory. The owner cannot be found
-on other systems, or if it belongs to another user.
+and the owning process has a link to that inode in its ``fd`` directory. Other systems use psutil.
+The owner cannot be found if it belongs to another user.
 """
 
 import contextlib
 import errno
 import socket
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -35,14 +36,17 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
     command: str
 
     def __str__(self) -> str:
-        return f"process {self.pid} ({self.command})"
+        is_short = len(self.command) <= _COMMAND_CHARS_MAX
+        command = self.command if is_short else self.command[: _COMMAND_CHARS_MAX - 3] + "..."
+        return f"process {self.pid} ({command})"
 
 
 def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError | None:
     """Try to bind a socket to an address. Return None on success, or the error on failure."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as trial:
-        if kind == socket.SOCK_STREAM:
+        # On Windows, SO_REUSEADDR would allow binding a port on which another socket listens.
+        if kind == socket.SOCK_STREAM and sys.platform != "win32":
             trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             trial.bind((host, port))
@@ -53,6 +57,16 @@ def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError 
 
 def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
     """Return the process that is listening on ``port``, or None if it cannot be determined."""
+    if sys.platform != "linux":
+        import psutil
+
+        # On macOS, only root may list the sockets of all processes at once.
+        for each in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                sockets = each.net_connections("tcp")
+                if any(s.status == psutil.CONN_LISTEN and s.laddr.port == port for s in sockets):
+                    return PortHolder(each.pid, " ".join(each.cmdline()))
+        return None
     inodes = {fields[_INODE] for fields in _listening(port, proc)}
     if not inodes:
         return None
@@ -79,6 +93,11 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
     if error.errno == errno.EADDRNOTAVAIL:
         return (
             f"Cannot listen on {host} because it is not an address of this machine. Check --host."
+        )
+    if error.errno == errno.EACCES and sys.platform == "win32":
+        return (
+            f"Cannot listen on {host}, because Windows or another program has reserved a port. "
+            "Choose other ports, or see 'netsh interface ipv4 show excludedportrange tcp'."
         )
     if error.errno == errno.EACCES:
         return f"Cannot listen on {host} ({reason}). Ports below 1024 require elevated privileges."
@@ -127,6 +146,5 @@ def _holds(process: Path, targets: set[str]) -> bool:
 def _command_of(process: Path) -> str:
     with contextlib.suppress(OSError):
         words = (process / "cmdline").read_bytes().rstrip(b"\0").split(b"\0")
-        command = b" ".join(words).decode("utf-8", "replace")
-        return command if len(command) <= _COMMAND_CHARS_MAX else command[:77] + "..."
+        return b" ".join(words).decode("utf-8", "replace")
     return "unknown command"

@@ -1,8 +1,6 @@
 """The ``waypost sync`` command, which mirrors instances from one registry to another."""
 
 import os
-import select
-import signal
 import sys
 from collections import Counter
 from contextlib import suppress
@@ -10,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from waypost._cli import exits
+from waypost._cli import exits, signals
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_table
-from waypost._cli.terminal import echo
+from waypost._cli.terminal import echo, is_writable
 
 if TYPE_CHECKING:
     from waypost._server.sync.backend import Backend
@@ -144,7 +142,7 @@ async def run_until_stopped(work: "Sync") -> None:
     def report(event: dict[str, object]) -> None:
         # Drop the event if stdout is closed or full, so that a slow reader cannot block the sync.
         with suppress(OSError):
-            if not is_for_people() and select.select([], [sys.stdout], [], 0)[1]:
+            if not is_for_people() and is_writable(sys.stdout.fileno()):
                 print_json(event)
 
     work.on_ready = lambda source, to: report(
@@ -154,8 +152,7 @@ async def run_until_stopped(work: "Sync") -> None:
         {"event": "warnings", "warnings": warnings, "is_failing": work.is_failing}
     )
     running = asyncio.create_task(work.run())
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+    signals.on_signals(signals.STOP, lambda _: running.cancel())
     with suppress(asyncio.CancelledError):
         await running
 

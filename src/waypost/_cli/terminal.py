@@ -9,6 +9,8 @@ through ``echo`` or ``warn``, all tables through ``output``, and all node logs t
 
 import contextlib
 import re
+import select
+import sys
 from typing import Final
 
 import click
@@ -47,3 +49,8 @@ def warn(message: str) -> None:
     """Print a message to stderr as one line. Write errors are ignored."""
     with contextlib.suppress(OSError):
         click.echo(f"waypost: {visible(message)}", err=True)
+
+
+def is_writable(descriptor: int) -> bool:
+    """Return False if a short write would block. Windows can report that only for sockets."""
+    return sys.platform == "win32" or bool(select.select([], [descriptor], [], 0)[1])

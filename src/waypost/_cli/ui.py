@@ -14,6 +14,7 @@ import json
 import re
 import secrets
 import ssl
+import sys
 import threading
 import webbrowser
 from collections.abc import Callable
@@ -120,6 +121,7 @@ class PageServer(ThreadingHTTPServer):
     """The loopback proxy that serves the console to the browser."""
 
     request_queue_size = 64
+    allow_reuse_address = sys.platform != "win32"  # Windows would allow binding a port in use.
 
     def __init__(self, port: int, registry: RegistryHttp) -> None:
         super().__init__(("127.0.0.1", port), _PageRequest)

@@ -11,8 +11,6 @@ _SERVER_MODULES: Final = ("httptools", "jwt", "zstandard")
 
 def server_problem() -> str:
     """Return an error message if the server cannot run in this environment, or "" if it can."""
-    if find_spec("fcntl") is None:
-        return "The Waypost server does not run on Windows. Use Linux, WSL or a container."
     if not all(map(find_spec, _SERVER_MODULES)):
         # Suggest a local path. Waypost is not published on PyPI, so installing it by name could
         # install an unrelated package.

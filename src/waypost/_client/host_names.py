@@ -12,6 +12,7 @@ until its threads finish. Lookups therefore run in their own daemon threads.
 import asyncio
 import contextlib
 import socket
+import sys
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -152,6 +153,10 @@ class HostNames:
         try:
             found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
             result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
+            if sys.platform == "win32":
+                # Most local servers listen only on 127.0.0.1, and Windows takes 2 s to report that
+                # ::1 refuses a connection. That is longer than a client waits for a node.
+                result = tuple(sorted(result, key=lambda address: address == "::1"))
         except (OSError, UnicodeError) as error:
             result = error
         with contextlib.suppress(RuntimeError):  # The event loop may already be closed.

@@ -48,6 +48,7 @@ from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
 
@@ -305,7 +306,8 @@ class Server:
         config, node = self.config, self.node
         needs_admins = node.fingerprint or node.catalog.identities.revision
         needs_socket = needs_admins or config.check_scripts or not is_loopback(config.host)
-        if needs_socket and config.node.data_dir and self.listener(OperatorListener) is None:
+        can_have_socket = HAS_OPERATOR_SOCKET and config.node.data_dir
+        if needs_socket and can_have_socket and self.listener(OperatorListener) is None:
             http = self.listener(HttpListener)
             operators = OperatorListener(self._context, None if http is None else http.server)
             await self._start_listeners([operators])

@@ -103,11 +103,6 @@ def unix(tmp_path: Path) -> BaseInstall:
     return BaseInstall(World(tmp_path), "unix")
 
 
-@pytest.fixture
-def windows(tmp_path: Path) -> BaseInstall:
-    return BaseInstall(World(tmp_path), "windows")
-
-
 def test_help_lists_every_command(base: BaseInstall) -> None:
     result = base.run("--help")
 
@@ -218,14 +213,3 @@ def test_pytest_fixture_fails_with_the_install_command(tmp_path: Path) -> None:
 
     assert INSTALL_COMMAND in output
     assert "plugin.py" not in output  # no traceback
-
-
-@pytest.mark.parametrize(
-    "arguments", [["serve"], ["register", "web", "--port", "9", "--", "true"]], ids=" ".join
-)
-def test_unix_only_commands_say_so_on_windows(windows: BaseInstall, arguments: list[str]) -> None:
-    result = windows.run(*arguments)
-
-    (line,) = result.err.splitlines()
-    assert "on Windows" in line
-    assert result.code != 0

@@ -94,9 +94,9 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     import asyncio
     import logging
     import os
-    import signal
     import tempfile
 
+    from waypost._cli import signals
     from waypost._cli.demo.processes import DemoFailure, DemoProcesses
     from waypost._cli.demo.screen import DemoScreen
 
@@ -111,8 +111,7 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     async def play() -> None:
         task = asyncio.current_task()
         assert task is not None
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        signals.on_signals((*signals.STOP, *signals.HANGUP), lambda _: task.cancel())
         await run_scenario(screen, processes, directory)
 
     with tempfile.TemporaryDirectory(prefix="waypost-demo-") as directory:

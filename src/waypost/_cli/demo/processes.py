@@ -15,6 +15,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from waypost._client.os_threads import run_in_thread
+
 READY_S_MAX: Final = 45.0
 """The startup timeout for a process.
 
@@ -137,16 +139,11 @@ class DemoProcesses:
 
 async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
     """Return the process's first line of output, or empty bytes if it exits without output."""
-    assert process.stdout is not None
-    loop = asyncio.get_running_loop()
-    has_output = asyncio.Event()
-    loop.add_reader(process.stdout, has_output.set)
-    try:
-        await has_output.wait()
-    finally:
-        loop.remove_reader(process.stdout)
-    # readline() does not block here, because the child writes the whole line at once.
-    return process.stdout.readline()
+    stdout, line = process.stdout, bytearray()
+    assert stdout is not None
+    # Windows cannot poll a pipe. After an interrupt, the thread ends when the process is killed.
+    await run_in_thread(lambda: line.extend(stdout.readline()), "waypost demo")
+    return bytes(line)
 
 
 async def until(is_so: Callable[[], bool], what: str) -> None:

@@ -27,6 +27,7 @@ from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.identities import INVITE_MS
 from waypost._server.registry.operations.services import write_for
+from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost.errors import WaypostError
 
 
@@ -95,8 +96,8 @@ async def access_hints(server: Server, data_dir: str) -> str:
     """Return example commands for adding services and nodes to a secured registry."""
     node, native = server.node, server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
-    if not data_dir:
-        way = f" --server {native} --secret-file FILE"
+    if not (data_dir and HAS_OPERATOR_SOCKET):
+        way = f" --server {native} --secret-file {secret_path(data_dir) if data_dir else 'FILE'}"
     else:
         way = "" if native.endswith(f":{NATIVE_PORT}") else where
     lines = [

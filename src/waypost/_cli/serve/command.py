@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import click
 
-from waypost._cli import exits
+from waypost._cli import exits, signals
 from waypost._cli.options import Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
@@ -223,6 +223,8 @@ def serve(
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     # Drop the backup options here. The _back_up task reads them directly from the click context.
     del others["backup_dir"], others["backup_every"]
+    if sys.platform == "win32":
+        _refuse_on_windows(others)
     click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     apis = api_arguments(**others)
@@ -310,6 +312,18 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
             return exits.CANNOT_LISTEN
 
 
+def _refuse_on_windows(options: dict[str, Any]) -> None:
+    """Reject the options that start programs, which a node's event loop cannot do on Windows."""
+    if options["check_scripts"]:
+        raise click.UsageError(
+            "--check-scripts is not available on Windows. Use an HTTP, TCP or TTL check instead."
+        )
+    if options["sync"] or options["sync_from"] or options["sync_to"]:
+        raise click.UsageError(
+            "A node cannot run a sync on Windows. Run 'waypost sync' as a separate command."
+        )
+
+
 def _refuse_contradictions(options: dict[str, Any]) -> None:
     """Raise ``click.UsageError`` if options conflict or a required companion option is missing."""
     name, data_dir, members = options["name"], options["data_dir"], options["members"]
@@ -363,14 +377,14 @@ def _end_on_signals() -> None:
     def ignore(number: int, frame: object) -> None:  # noqa: ARG001
         write_now("waypost: Ignoring SIGHUP. Send SIGTERM to stop the node.")
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in signals.STOP:
         signal.signal(number, end)
-    signal.signal(signal.SIGHUP, ignore)
+    for number in signals.HANGUP:
+        signal.signal(number, ignore)
 
 
 async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
 
     def stop(number: int) -> None:
         if stopping.is_set():
@@ -379,8 +393,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
 
     raise_files_max()
     await server.start()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop, number)
+    signals.on_signals(signals.STOP, stop)
     tune_gc()
     scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
     _warn_of_ignored_options(server, is_insecure=is_insecure)
@@ -452,7 +465,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
             "pid": os.getpid(),
         }
         # Keep the node running even if stdout is closed.
-        with contextlib.suppress(BrokenPipeError):
+        with contextlib.suppress(OSError):
             print(json.dumps(ready), flush=True)
         return
     native = server.native_address
@@ -481,9 +494,10 @@ async def _print_ready(server: Server, data_dir: str) -> None:
 def _examples(native: str) -> str:
     """Return example commands for trying out an open registry."""
     server = "" if native == f"{LOOPBACK}:{NATIVE_PORT}" else f" --server {native}"
+    python = "python" if sys.platform == "win32" else "python3"
     return (
         "Try these commands in other terminals:\n"
-        f"  waypost register web --port 8000{server} -- python3 -m http.server 8000\n"
+        f"  waypost register web --port 8000{server} -- {python} -m http.server 8000\n"
         f"  waypost resolve web{server}\n"
         f"  waypost watch web{server}\n"
     )

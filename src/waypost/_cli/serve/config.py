@@ -6,6 +6,7 @@ named waypost.
 """
 
 import os
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any, Final
@@ -46,13 +47,18 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
         path = FILE
         # Do not automatically load a configuration file that belongs to another user. Such a file
         # could disable authentication.
+        if sys.platform == "win32":
+            raise click.BadParameter(
+                f"The owner of {path} cannot be checked on Windows. If you trust the file, pass it "
+                "explicitly with --config."
+            )
         if path.lstat().st_uid not in (0, os.geteuid()):
             raise click.BadParameter(
                 f"{path} is owned by another user. If you trust the file, pass it explicitly "
                 "with --config."
             )
     try:
-        given = tomllib.loads(path.read_text())
+        given = tomllib.loads(path.read_text("utf-8-sig"))
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"Cannot read {path} ({error}).") from None
     options = {name: option for option in context.command.params[1:] for name in _names(option)}

@@ -1,7 +1,8 @@
 """Node logging, with one line per event on stderr.
 
 Logging never blocks the node. If stderr is a full pipe, the line is dropped, and the next line that
-is written reports the number of dropped lines.
+is written reports the number of dropped lines. Windows cannot report a full pipe, so logging blocks
+there until the pipe is read.
 """
 
 import logging
@@ -11,7 +12,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from waypost._cli.terminal import visible
+from waypost._cli.terminal import is_writable, visible
 
 _LEVELS: Final = (logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG)
 _USUAL: Final = 2
@@ -21,9 +22,10 @@ _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
 _LINE_BYTES_MAX: Final = 4000
 """The maximum length of a log line.
 
-The limit is below PIPE_BUF, so writing a line cannot block after select() has reported the pipe as
-writable.
+The limit is below Linux's PIPE_BUF, so a line is written in one piece there.
 """
+_PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", _LINE_BYTES_MAX)
+"""The size of a write that cannot block once a pipe is writable. It is only 512 on macOS."""
 
 
 class OneLine(logging.Formatter):
@@ -57,10 +59,9 @@ def write_now(line: str) -> bool:
     """Write a line to stderr without blocking. Return False if stderr is full or closed."""
     data = visible(line).encode()[:_LINE_BYTES_MAX] + b"\n"
     with suppress(OSError):
-        if select.select([], [_STDERR], [], 0)[1]:
-            os.write(_STDERR, data)
-            return True
-    return False
+        while data and is_writable(_STDERR):
+            data = data[os.write(_STDERR, data[:_PIPE_BUF]) :]
+    return not data
 
 
 def log_to_stderr(louder: int) -> None:

@@ -415,7 +415,7 @@ def etcd_settings(
         )
     if access["etcd_user"] and not password_file:
         raise click.UsageError("--etcd-user requires --etcd-password-file.")
-    lines = Path(password_file).read_text().splitlines() if password_file else []
+    lines = Path(password_file).read_text("utf-8").splitlines() if password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),
         prefix=etcd_prefix,

@@ -1,12 +1,50 @@
 """Choose the event loop of a node or an agent."""
 
 import asyncio
+import select
+import selectors
+import sys
+import time
+from typing import Final
+
+_SOCKETS_PER_CALL: Final = 500
+"""CPython for Windows raises ``ValueError`` if ``select`` gets more than 512 sockets in a list."""
+_POLL_S: Final = 0.001
+"""The pause between two passes over more sockets than one call can wait for.
+
+It is added to the latency of a request, so it is the shortest sleep that Windows offers.
+"""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Create a uvloop event loop, or a standard asyncio loop if uvloop is not installed."""
+    if sys.platform == "win32":
+        # The default loop lacks add_reader, which the DNS and TLS listeners use.
+        return asyncio.SelectorEventLoop(UnlimitedSelector())
     try:
         import uvloop
-    except ImportError:  # uvloop is not available on Windows.
+    except ImportError:
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
+
+
+class UnlimitedSelector(selectors.SelectSelector):
+    """A selector that polls the sockets in groups if there are too many for one ``select`` call."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Return the sockets that are ready. An empty list may precede the timeout."""
+        if len(self.get_map()) <= _SOCKETS_PER_CALL:
+            return super().select(timeout)
+        keys = list(self.get_map().values())
+        ready: list[tuple[selectors.SelectorKey, int]] = []
+        for start in range(0, len(keys), _SOCKETS_PER_CALL):
+            group = keys[start : start + _SOCKETS_PER_CALL]
+            readers = [key.fd for key in group if key.events & selectors.EVENT_READ]
+            writers = [key.fd for key in group if key.events & selectors.EVENT_WRITE]
+            # Windows reports a failed connection attempt in the third list.
+            readable, writable, failed = select.select(readers, writers, writers, 0)
+            ready += [(self.get_key(each), selectors.EVENT_READ) for each in readable]
+            ready += [(self.get_key(each), selectors.EVENT_WRITE) for each in {*writable, *failed}]
+        if not ready and timeout != 0:
+            time.sleep(_POLL_S)
+        return ready

@@ -8,7 +8,6 @@ Open descriptors are not counted. POSIX.1-2017 guarantees that ``open`` returns 
 descriptor, so opening a file yields a lower bound on the number of descriptors in use.
 """
 
-import contextlib
 import logging
 import os
 import sys
@@ -23,10 +22,10 @@ RESERVE_SHARE: Final = 8
 Clients cannot use one eighth of the descriptors, which leaves room for log files, peer connections
 and health probes.
 """
-UNKNOWN: Final = 512
+UNKNOWN: Final = 8192
 """The open-file limit to assume on Windows, which has no ``getrlimit``.
 
-The value is the default limit of the Windows C runtime.
+The value is the limit of the Windows C runtime, which does not apply to sockets.
 """
 UNLIMITED: Final = 1 << 20
 """The open-file limit to use if the system does not impose a limit.
@@ -60,9 +59,14 @@ def raise_files_max() -> None:
     if soft == resource.RLIM_INFINITY:
         return
     wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
-    # Ignore errors, because macOS may reject a soft limit as high as the reported hard limit.
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
+    # macOS reports no hard limit, but may reject more than kern.maxfilesperproc (see setrlimit(2)).
+    while wanted > soft:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (ValueError, OSError):
+            wanted //= 2
+        else:
+            return
 
 
 class Files:

@@ -14,10 +14,13 @@ import socket
 import stat
 import struct
 import sys
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
+HAS_OPERATOR_SOCKET: Final = hasattr(socket, "AF_UNIX") and hasattr(os, "geteuid")
+"""False on Windows, where admin commands need ``--secret-file`` instead."""
 SOCKET_FILE: Final = "waypost.sock"
 CONNECTION_STRING_REQUEST: Final = b"LINE\n"
 _USUAL_DATA_DIRS: Final = (Path("/var/lib/waypost/data"), Path("/var/lib/waypost"))
@@ -74,7 +77,7 @@ def operator_connection_string(data_dir: Path) -> str:
     Raises:
         OSError: The node is not running, or this user may not use its socket.
     """
-    if not hasattr(socket, "AF_UNIX"):
+    if not HAS_OPERATOR_SOCKET:
         raise OSError("This system does not support Unix sockets.")
     with socket.socket(socket.AF_UNIX) as sock, _short_name(data_dir / SOCKET_FILE) as name:
         sock.settimeout(_TIMEOUT_S)
@@ -90,8 +93,7 @@ def find_operator_connection_string() -> str:
 
     Return an empty string if no local node grants access to the current user.
     """
-    # Windows has neither Unix sockets nor user ids.
-    if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):
+    if not HAS_OPERATOR_SOCKET:
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
     for data_dir in (*links, *_USUAL_DATA_DIRS):
@@ -134,10 +136,15 @@ def _network() -> int:
 def _short_name(path: Path) -> Generator[str]:
     """Yield a path to the same file that is short enough for a Unix socket address.
 
-    Socket addresses are limited to 108 bytes (see unix(7)).
+    Socket addresses are limited to 108 bytes on Linux and 104 on macOS (see unix(7) and unix(4)).
     """
     if len(os.fsencode(path)) < 100:
         yield str(path)
+        return
+    if sys.platform != "linux":
+        with tempfile.TemporaryDirectory(dir="/tmp") as short:  # $TMPDIR may be long too.
+            Path(short, "data").symlink_to(path.parent.absolute())
+            yield f"{short}/data/{path.name}"
         return
     folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -10,7 +10,6 @@ size.
 """
 
 import asyncio
-import os
 import socket
 import sys
 from collections.abc import Callable
@@ -89,7 +88,9 @@ class NativePort:
             return
         sockets: list[socket.socket] = []
         for server in self._servers:
-            sockets += [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
+            sockets += [
+                socket.fromfd(each.fileno(), each.family, each.type) for each in server.sockets
+            ]
             server.close()
         self._listeners = [
             TlsListener(

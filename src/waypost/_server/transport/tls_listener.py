@@ -12,6 +12,7 @@ import logging
 import select
 import socket
 import ssl
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
@@ -64,6 +65,11 @@ _ACCEPT_AGAIN_S: Final = 0.1
 """The delay before retrying a failed ``accept`` call.
 
 The socket remains readable after the failure, so an immediate retry would cause a busy loop.
+"""
+_PEEK_EVERY_S: Final = 0.02
+"""How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``.
+
+Before Python 3.13, asyncio does not wait at all for less than one tick of the clock (16 ms) there.
 """
 _TLS: Final = b"\x16"
 """The first byte of a TLS handshake record (RFC 8446, section 5.1)."""
@@ -255,6 +261,8 @@ def _has_left(client: socket.socket) -> bool:
     A handshake with a disconnected client would waste CPU time and delay the other queued clients,
     which could then time out as well.
     """
+    if not hasattr(select, "poll"):  # Windows, and the Python that Apple ships
+        return False
     poll = select.poll()
     poll.register(client, getattr(select, "POLLRDHUP", select.POLLHUP))
     return bool(poll.poll(0))
@@ -262,9 +270,16 @@ def _has_left(client: socket.socket) -> bool:
 
 async def _peek(client: socket.socket, size: int) -> bytes:
     """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
-    with contextlib.suppress(BlockingIOError):
-        if len(data := client.recv(size, socket.MSG_PEEK)) == size:
-            return data
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            if len(data := client.recv(size, socket.MSG_PEEK)) == size:
+                return data
+            if not data:
+                raise ConnectionResetError("The client closed the connection.")
+        if sys.platform == "win32":
+            await asyncio.sleep(_PEEK_EVERY_S)
+        else:
+            break
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     loop.add_reader(client, is_readable.set)

@@ -8,6 +8,7 @@ section 4.1). Linux reports that address with each datagram (``IP_PKTINFO`` in i
 section 6).
 """
 
+import errno
 import functools
 import logging
 import socket
@@ -86,7 +87,7 @@ class Datagrams:
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
             self._socket.setblocking(False)
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
+            _enlarge_receive_buffer(self._socket)
             self._is_wildcard = sys.platform == "linux" and address[0] in ("0.0.0.0", "::")
             if family == socket.AF_INET6:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
@@ -165,6 +166,20 @@ class Datagrams:
         if allowed is not reply:
             self._counts.limited += 1
         return allowed
+
+
+def _enlarge_receive_buffer(sock: socket.socket) -> None:
+    """Request the largest buffer that is allowed. Linux reduces the size, but macOS rejects it."""
+    size = RECEIVE_BYTES
+    while size > QUERY_BYTES_MAX:
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
+            size //= 2
+        else:
+            return
 
 
 def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:

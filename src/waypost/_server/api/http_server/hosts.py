@@ -12,6 +12,7 @@ import functools
 import logging
 import re
 import socket
+import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -101,8 +102,13 @@ def names_of_this_machine() -> set[str]:
 
 
 def addresses_of_this_machine() -> set[str]:
-    """Return the IPv4 address of each network interface. The result may be empty outside Linux."""
-    from fcntl import ioctl  # Import fcntl here, because the module is not available on Windows.
+    """Return the IPv4 address of each network interface."""
+    if sys.platform != "linux":
+        import psutil
+
+        addresses = [each for some in psutil.net_if_addrs().values() for each in some]
+        return {each.address for each in addresses if each.family == socket.AF_INET}
+    from fcntl import ioctl
 
     found: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -118,11 +124,8 @@ def main_address_of_this_machine() -> str:
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(("192.0.2.1", 9))  # This only looks up the route, and sends no packet.
         return str(sock.getsockname()[0])
-    with suppress(ImportError):
-        addresses = [each for each in addresses_of_this_machine() if not is_loopback(each)]
-        if len(addresses) == 1:
-            return addresses[0]
-    return ""
+    addresses = [each for each in addresses_of_this_machine() if not is_loopback(each)]
+    return addresses[0] if len(addresses) == 1 else ""
 
 
 def _bare(host: str) -> str:

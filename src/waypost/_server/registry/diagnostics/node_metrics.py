@@ -1,6 +1,7 @@
 """Build the Prometheus metrics of a node."""
 
 import os
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -129,11 +130,12 @@ def _consensus_metrics(node: Node) -> list[Metric]:
 def _of_process() -> list[Metric]:
     """Return the process metrics, under the standard names of the Prometheus client libraries."""
     found = {"cpu_seconds_total": time.process_time()}
-    with suppress(OSError):  # Skip these metrics on systems other than Linux.
-        found["max_fds"] = os.sysconf("SC_OPEN_MAX")
-        # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
-        files = Path("/proc/self/fd")
-        found["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-        found["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
+    if sys.platform == "linux":
+        with suppress(OSError):  # A sandbox may hide /proc.
+            found["max_fds"] = os.sysconf("SC_OPEN_MAX")
+            # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
+            files = Path("/proc/self/fd")
+            found["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
+            pages = int(Path("/proc/self/statm").read_text().split()[1])
+            found["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
     return [metric(f"process_{name}", value) for name, value in found.items()]

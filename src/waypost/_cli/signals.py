@@ -1,0 +1,35 @@
+"""Handle signals in an event loop, on Unix and on Windows."""
+
+import signal
+from collections.abc import Callable, Iterable
+from typing import Final
+
+
+def _existing(*names: str) -> tuple[int, ...]:
+    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
+
+
+STOP: Final = _existing("SIGTERM", "SIGINT", "SIGBREAK")
+"""The signals that stop a command gracefully.
+
+On Windows, Ctrl-Break is the only one that a program can send to a single child process.
+"""
+HANGUP: Final = _existing("SIGHUP")
+"""SIGHUP, if the system has it."""
+
+
+def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> None:
+    """Call ``handle`` on the running event loop with the number of each of these signals."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+
+    def hand_over(number: int, _frame: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(handle, number)
+
+    for number in numbers:
+        try:
+            loop.add_signal_handler(number, handle, number)
+        except NotImplementedError:  # Windows
+            signal.signal(number, hand_over)
