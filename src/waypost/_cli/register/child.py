@@ -14,7 +14,7 @@ import os
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Container
-from typing import Final
+from typing import Final, Protocol
 
 from waypost._cli.port_holder import count_waiting, takes_datagrams
 from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
@@ -39,8 +39,32 @@ The port is normally on this machine, so a short timeout is enough.
 """
 
 
-class Program:
-    """A handle to a running program. All signals are sent through the supervisor process."""
+class Program(Protocol):
+    """A handle to a running program."""
+
+    ended: "asyncio.Task[int]"
+    """A task that completes when the program exits."""
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code as a shell reports it (128 + N if killed by signal N)."""
+        ...
+
+    def pass_signals_on(self, but: Container[int]) -> None:
+        """Start forwarding this process's signals to the program, except for those in ``but``."""
+
+    def end(self, number: int) -> None:
+        """Ask the program to stop by sending it the given signal."""
+
+    def kill(self) -> None:
+        """Kill the program and all of its descendants."""
+
+    async def close(self) -> None:
+        """Terminate any processes that outlived the program, and wait for them to exit."""
+
+
+class _SupervisedProgram:
+    """A program on Unix. All signals are sent through the supervisor process."""
 
     def __init__(
         self,
@@ -53,14 +77,10 @@ class Program:
         self._goes_on = goes_on
         self._stop_signals = 0
         self.ended = asyncio.create_task(self._follow())
-        """A task that completes when the program exits.
-
-        Its result is the exit status, or the negated signal number if a signal killed the program.
-        """
+        """Its result is the exit status, or the negated number of the signal that killed it."""
 
     @property
     def exit_code(self) -> int:
-        """The exit code as a shell reports it (128 + N if killed by signal N)."""
         status = self.ended.result()
         return 128 - status if status < 0 else status
 
@@ -70,7 +90,6 @@ class Program:
             self._writer.write(bytes([number]))
 
     def pass_signals_on(self, but: Container[int]) -> None:
-        """Start forwarding this process's signals to the program, except for those in ``but``."""
         loop = asyncio.get_running_loop()
         own_signals = {
             *(signal.SIGKILL, signal.SIGSTOP),  # These signals cannot be caught.
@@ -85,16 +104,13 @@ class Program:
                 loop.add_signal_handler(number, self._pass_on, number)
 
     def end(self, number: int) -> None:
-        """Ask the program to stop by sending it the given signal."""
         self._stop_signals = number
         self.send(number)
 
     def kill(self) -> None:
-        """Kill the program and all of its descendants."""
         self.end(signal.SIGKILL)
 
     async def close(self) -> None:
-        """Terminate any processes that outlived the program, and wait for them to exit."""
         with contextlib.suppress(OSError):
             self._writer.write_eof()
             await self._reader.read()
@@ -153,7 +169,7 @@ async def start_program(
         writer.close()
         number = int(numbers[0])
         raise OSError(number, os.strerror(number))
-    return Program(reader, writer, goes_on)
+    return _SupervisedProgram(reader, writer, goes_on)
 
 
 def _ignore_supervisor() -> None:
@@ -204,8 +220,7 @@ async def is_here(host: str) -> bool:
 async def _accepts(host: str, port: int) -> bool:
     try:
         addresses = await server_names().resolve(host)
-        async with asyncio.timeout(_PROBE_TIMEOUT_S):
-            _, writer = await try_each(addresses, lambda ip: asyncio.open_connection(ip, port))
+        writer = await try_each(addresses, lambda ip: _connect(ip, port))
     except (OSError, TimeoutError):
         return takes_datagrams(port)
     try:
@@ -216,3 +231,9 @@ async def _accepts(host: str, port: int) -> bool:
     with contextlib.suppress(OSError):
         await writer.wait_closed()
     return True
+
+
+async def _connect(ip: str, port: int) -> asyncio.StreamWriter:
+    # Each address needs its own timeout, because Windows takes up to 2 s to report a refusal.
+    async with asyncio.timeout(_PROBE_TIMEOUT_S):
+        return (await asyncio.open_connection(ip, port))[1]

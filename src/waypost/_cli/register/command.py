@@ -12,10 +12,10 @@ registered later. It also keeps running if a newer registration takes over its i
 
 import asyncio
 import contextlib
-import os
 import signal
-import socket
-from collections.abc import Sequence
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final, TypeVar
@@ -24,7 +24,7 @@ import click
 import msgspec
 
 import waypost
-from waypost._cli import exits, output
+from waypost._cli import exits, output, signals
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import Word, address_option, duration, json_option, pair
 from waypost._cli.register import child
@@ -194,10 +194,10 @@ def register(
     With a program: its exit code, 128 + N if it was killed by signal N,
     or 126 or 127 if it cannot be run.
     """
-    if command and not hasattr(os, "fork"):
+    if stop_signal is not None and sys.platform == "win32":
         raise click.UsageError(
-            "Running a program after '--' is not supported on Windows. Start the program "
-            "separately, and register it without '--'."
+            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
+            "--stop-signal."
         )
     details["meta"] = dict(meta)
     details["checks"] = _checks(checks, check_interval, check_timeout, details["port"])
@@ -264,7 +264,7 @@ class _Provider:
         self._registering = asyncio.Lock()
         """Held while a registration attempt is in flight."""
         self._command: tuple[str, ...] = ()
-        self._supervisor: socket.socket | None = None
+        self._start: Callable[[], Awaitable[child.Program]] | None = None
         self._program: child.Program | None = None
         self._has_served = False
         self._linger_s = 0.0
@@ -274,11 +274,16 @@ class _Provider:
     def wrap(
         self, command: tuple[str, ...], server: str, stop_signal: str | None, linger_s: float
     ) -> None:
-        """Fork the supervisor for a program. This must be called before the event loop starts."""
+        """Prepare to run a program. This must be called before the event loop starts."""
         self._command = command
-        self._supervisor = fork_supervisor(
-            command, {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
-        )
+        env = {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
+        if sys.platform == "win32":
+            from waypost._cli.register.windows import start_program
+
+            self._start = partial(start_program, command, env)
+        else:
+            supervisor = fork_supervisor(command, env)
+            self._start = partial(child.start_program, supervisor, self._is_replaced)
         self._linger_s = linger_s
         self._is_json = output.is_json_chosen()
         if stop_signal is not None:
@@ -286,19 +291,18 @@ class _Provider:
 
     async def run(self, server: str) -> int:
         """Run until the command is stopped or the program exits, and return the exit code."""
-        ends = {signal.SIGTERM, signal.SIGINT, self._stop_signal or signal.SIGTERM}
-        if self._supervisor is None and hasattr(signal, "SIGHUP"):
-            ends.add(signal.SIGHUP)
-        for number in ends:
-            _queue_signal(number, self._signals)
+        ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
+        if self._start is None:
+            ends.update(signals.HANGUP)
+        signals.on_signals(ends, self._signals.put_nowait)
         async with waypost.connect(server) as registry:
             # Call register() without awaiting the result. This registers nothing, but raises an
             # error for invalid arguments before the program is started.
             registry.register(self._name, **self._details)
-            if self._supervisor is None:
+            if self._start is None:
                 return await self._run(registry)
             try:
-                self._program = await child.start_program(self._supervisor, self._is_replaced)
+                self._program = await self._start()
             except FileNotFoundError:
                 warn(
                     f"Cannot run {self._command[0]!r} (command not found). Check the name and "
@@ -491,20 +495,6 @@ class _Provider:
                 output.print_json({"event": event, **instance})
             else:
                 click.echo(visible(text), err=self._program is not None)
-
-
-def _queue_signal(number: int, queue: asyncio.Queue[int]) -> None:
-    """Put the signal's number into the queue whenever this process receives the signal."""
-    loop = asyncio.get_running_loop()
-    try:
-        loop.add_signal_handler(number, queue.put_nowait, number)
-    except NotImplementedError:  # Windows does not support add_signal_handler().
-
-        def handle(*_: object) -> None:
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(queue.put_nowait, number)
-
-        signal.signal(number, handle)
 
 
 async def _cancelled(task: "asyncio.Task[_T]") -> None:

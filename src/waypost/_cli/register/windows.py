@@ -1,0 +1,92 @@
+"""Control of the program that ``waypost register -- CMD`` runs on Windows.
+
+Windows has neither ``fork`` nor SIGTERM. The program runs in its own process group, which ignores
+Ctrl-C, and receives Ctrl-Break after the drain. A job object takes the place of the supervisor:
+Windows kills the program and its descendants when the wrapper exits for any reason.
+"""
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Container, Mapping, Sequence
+from typing import Final
+
+from waypost._cli.terminal import warn
+
+assert sys.platform == "win32"
+
+# JOBOBJECT_EXTENDED_LIMIT_INFORMATION in winnt.h, of which only LimitFlags is set.
+_EXTENDED_LIMITS: Final = 9
+_LIMITS_BYTES: Final = 144 if sys.maxsize > 1 << 32 else 112
+_FLAGS_OFFSET: Final = 16
+_KILL_ON_JOB_CLOSE: Final = 0x2000
+
+
+class WindowsProgram:
+    """A running program. See ``child.Program`` for the methods."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+        self.ended = asyncio.create_task(process.wait())
+
+    @property
+    def exit_code(self) -> int:
+        # Before Python 3.12, sys.exit() accepts only signed 32-bit numbers on Windows.
+        return ctypes.c_int32(self.ended.result()).value
+
+    def pass_signals_on(self, but: Container[int]) -> None:
+        """Do nothing, because Windows has only signals that stop a program."""
+
+    def end(self, number: int) -> None:  # noqa: ARG002
+        try:
+            self._process.send_signal(signal.CTRL_BREAK_EVENT)
+        except ProcessLookupError:
+            pass
+        except OSError as error:  # For example, this process has no console.
+            warn(f"Killing the program, because it cannot receive Ctrl-Break ({error}).")
+            self.kill()
+
+    def kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self._process.kill()
+
+    async def close(self) -> None:
+        self.kill()
+        await self.ended
+
+
+async def start_program(command: Sequence[str], env: Mapping[str, str]) -> WindowsProgram:
+    """Start the program, with ``env`` added to its environment.
+
+    Raises:
+        OSError: The program cannot be run.
+    """
+    _end_descendants_at_exit()
+    process = await asyncio.create_subprocess_exec(
+        # CreateProcess finds only .exe files, and prefers the directory of this interpreter.
+        shutil.which(command[0]) or command[0],
+        *command[1:],
+        env={**os.environ, **env},
+        creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
+    )
+    return WindowsProgram(process)
+
+
+def _end_descendants_at_exit() -> None:
+    """Join a job that kills its processes when this process, which holds its only handle, exits."""
+    kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+    kernel.CreateJobObjectW.restype = kernel.GetCurrentProcess.restype = ctypes.c_void_p
+    job = ctypes.c_void_p(kernel.CreateJobObjectW(None, None))
+    limits = ctypes.create_string_buffer(_LIMITS_BYTES)
+    ctypes.c_uint32.from_buffer(limits, _FLAGS_OFFSET).value = _KILL_ON_JOB_CLOSE
+    if not (
+        job
+        and kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
+        and kernel.AssignProcessToJobObject(job, ctypes.c_void_p(kernel.GetCurrentProcess()))
+    ):
+        raise ctypes.WinError(ctypes.get_last_error())
