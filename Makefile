@@ -17,11 +17,11 @@ LIGHT = -p no:schemathesis
 FIRST_LANE = "not processes and not clients and not prove"
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
-.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench dist lock format clean
+.PHONY: test test-processes test-clients test-apis test-deploy test-floors test-wine matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-16s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 $(VENV)/.made:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Waypost needs Python 3.11 or later; set PYTHON=python3.x")'
@@ -121,11 +121,15 @@ matrix:  ## Run the whole support matrix, and update docs/reference/support.md (
 test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
 	$(BIN)/python -m tests.floors
 
+test-wine: $(VENV)/.packaging  ## Test the README and the commands on a Windows CPython (needs Wine)
+	$(BIN)/python -m tests.system.platforms.wine $(ONLY)
+
 prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60)
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)
 
+# GNU Make 3.81, which macOS ships, has no --output-sync.
 check: $(STAMP)  ## Check formatting, lint, import layers, prose and types
-	$(MAKE) --jobs 2 --output-sync=target check-with-pyright check-with-the-others
+	$(MAKE) --jobs 2 $(if $(filter output-sync,$(.FEATURES)),--output-sync=target) check-with-pyright check-with-the-others
 
 check-with-pyright:  # Runs in parallel, because it takes longer than the other checks together.
 	$(BIN)/pyright --pythonpath $(BIN)/python

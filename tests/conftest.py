@@ -30,6 +30,7 @@ LANES = {
     "server/cluster/test_peer_nodes.py": "processes",
     "server/cluster/test_joining_again.py": "processes",
     "server/cluster/test_member_search.py": "processes",
+    "system/platforms": "processes",
     "system/procedures": "processes",
     "system/processes": "processes",
     "system/site": "clients",
@@ -69,7 +70,7 @@ ON_SERVER_LOOP = (
     "system/security/test_ways_in.py",
 )
 """Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
-_TESTS = Path(__file__).parent
+_TESTS = Path(__file__).parent.as_posix()
 
 # A deadline for each example would fail at random on a busy machine.  The lanes try the same
 # examples each time, so that a failure is the fault of a change; ``make prove`` looks for new ones.
@@ -114,7 +115,8 @@ def _freeze_survivors() -> None:
 
 def _entry_for(path: Path, entries: Iterable[str]) -> str:
     """Return the first of the folders and files below ``tests/`` that contains a path, or ""."""
-    name = f"{path}/".removeprefix(f"{_TESTS}/")  # Path.is_relative_to would take seconds in all.
+    # Path.is_relative_to would take seconds in all.
+    name = f"{path.as_posix()}/".removeprefix(f"{_TESTS}/")
     return next((entry for entry in entries if name.startswith(f"{entry}/")), "")
 
 

@@ -41,7 +41,7 @@ class Block(NamedTuple):
 
 def blocks_of(page: str) -> list[Block]:
     """The blocks of a page, in order."""
-    text = (ROOT / page).read_text()
+    text = (ROOT / page).read_text("utf-8")
     return [
         Block(text.count("\n", 0, match.start()) + 1, *match.groups())
         for match in _FENCE.finditer(text)

@@ -1,20 +1,13 @@
 """Run the examples in the documentation, and check its links."""
 
 import re
-import socket
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
-from tests.docs import runner
-from tests.docs.runner import ROOT, blocks_of, run_page
+from tests.docs.runner import ROOT, run_page
 
 ELSEWHERE = {
-    "README.md": "tests/docs/test_pages.py",
+    "README.md": "tests/system/platforms/test_laptop.py",
     "docs/how-to/etcd.md": "tests/server/engine/etcd/test_page.py",
     "docs/how-to/http.md": "tests/server/api/rest/test_docs.py",
     "docs/how-to/python-client.md": "tests/client/test_page.py",
@@ -76,36 +69,3 @@ def test_no_text_suggests_installing_from_a_package_index() -> None:
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]
 
     assert [str(path) for path in sources if reported.search(path.read_text())] == []
-
-
-@pytest.fixture
-def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
-    with runner.environment(tmp_path) as environ:
-        yield environ
-
-
-def test_readme_consumer_calls_readme_provider(environment: dict[str, str], tmp_path: Path) -> None:
-    provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
-    (tmp_path / "orders.py").write_text(provider)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    command = [sys.executable, "-m", "uvicorn", "orders:app", "--port", str(port)]
-    with subprocess.Popen(command, cwd=tmp_path, env=environment) as server:
-        try:
-            _wait_until_registered(environment["WAYPOST_HTTP"])
-            output = subprocess.check_output(
-                [sys.executable, "-W", "error", "-c", consumer], env=environment, timeout=30
-            )
-        finally:
-            server.kill()
-
-    assert output == b"{'name': 'tea'}\n"
-
-
-def _wait_until_registered(http: str) -> None:
-    for _ in range(200):
-        if httpx.get(f"http://{http}/api/v1/services/orders", verify=False).is_success:
-            return
-        time.sleep(0.05)
-    raise AssertionError("the provider of the README did not register")

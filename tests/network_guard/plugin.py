@@ -15,7 +15,10 @@ _LOG = pytest.StashKey[IO[str]]()
 
 def pytest_configure(config: pytest.Config) -> None:
     """Install the guard in this process and in its Python subprocesses."""
-    log = tempfile.NamedTemporaryFile("r", encoding="utf-8", prefix="network-guard-")  # noqa: SIM115
+    # On Windows, other processes could not open a NamedTemporaryFile.
+    folder = tempfile.TemporaryDirectory(prefix="network-guard-")
+    config.add_cleanup(folder.cleanup)
+    log = Path(folder.name, "log").open("w+", encoding="utf-8")  # noqa: SIM115
     config.stash[_LOG] = log
     config.add_cleanup(log.close)
     os.environ[guard.LOG_VARIABLE] = log.name

@@ -1,0 +1,56 @@
+# Runs the README's example, the demo and the commands on real Linux, macOS and Windows.
+# .ci/run has the complete checks for Linux.
+name: Platforms
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  laptop:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest, windows-latest]
+        python: ["3.11", "3.13"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 20
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Install
+        run: |
+          python -m pip install --constraint requirements/dev.txt --upgrade pip
+          python -m pip install --constraint requirements/dev.txt '.[server]' --group laptop
+      - name: Test
+        run: python -m pytest tests/system/platforms
+
+  make:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {os: ubuntu-latest, targets: check test}
+          - {os: macos-latest, targets: help demo}  # with GNU Make 3.81 and the BSD tools
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make ${{ matrix.targets }}

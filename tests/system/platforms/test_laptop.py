@@ -1,0 +1,270 @@
+"""A developer's first steps work on Linux, macOS and Windows.
+
+On macOS and Windows, the tests use the real system. On Linux, which the other directories cover,
+they imitate macOS, and ``wine.py`` runs them on a Windows CPython. They may import only the
+dependency group ``laptop`` and modules that all three systems have.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import ssl
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import dns.message
+import dns.query
+import httpx
+import pytest
+from tests.docs.runner import ROOT, blocks_of
+from tests.system.platforms.machine import FREE_PORTS, PATIENCE_S, Machine, accepts, until
+
+from waypost._cli import exits
+from waypost._cli.demo.ports import free_ports
+from waypost._cli.main import COMMANDS
+from waypost._protocol.host_port import split_host_port
+from waypost._server.transport.fd_limits import raise_files_max
+
+MACOS = Path(__file__).with_name("macos")
+SYSTEM = "imitated-macos" if sys.platform == "linux" else sys.platform
+IS_WINE = sys.platform == "win32" and "WINEPREFIX" in os.environ
+"""Wine does not report which process owns a socket."""
+PERMANENT = ("--host", "127.0.0.1", "--port", "9", "--ttl", "0")
+only_on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+
+
+@pytest.fixture(params=[SYSTEM])
+def system(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def machine(system: str, tmp_path: Path) -> Iterator[Machine]:
+    directory = tmp_path / "Zoë 的 laptop"
+    directory.mkdir()
+    path = f"{MACOS}{os.pathsep}{os.environ['PYTHONPATH']}"
+    with Machine(directory, {"PYTHONPATH": path} if system == "imitated-macos" else {}) as machine:
+        yield machine
+
+
+def get(url: str, verify: ssl.SSLContext | bool = False) -> httpx.Response:
+    return httpx.get(url, verify=verify, timeout=PATIENCE_S)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="imitates macOS on Linux")
+def test_imitation_of_macos_is_active(machine: Machine) -> None:
+    code = "import os, sys; __name__ = 'waypost'; print(sys.platform, hasattr(os, 'fdatasync'))"
+
+    program = machine.python("-c", code)
+
+    assert (program.finish(), program.err) == ("darwin False\n", "")
+
+
+@pytest.mark.xdist_group("pages")  # The README uses the default ports.
+@pytest.mark.parametrize("system", sorted({SYSTEM, sys.platform}))
+def test_readme_example_works_unchanged(machine: Machine) -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    serve = re.findall(r"^waypost (serve .*)", readme, re.MULTILINE)[0]
+    (uvicorn,) = re.findall(r"run `(uvicorn .*?)`", readme)
+    provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
+    (machine.directory / "orders.py").write_text(provider)
+
+    address = machine.waypost(*serve.split()).event("ready")["http"]
+    server = machine.python("-m", *uvicorn.split())
+    until(lambda: get(f"http://{address}/api/v1/services/orders").is_success, lambda: server.err)
+
+    assert machine.python("-W", "error", "-c", consumer).finish() == "{'name': 'tea'}\n"
+
+
+def test_demo_passes(machine: Machine) -> None:
+    makefile = (ROOT / "Makefile").read_text("utf-8")
+    (command,) = re.findall(r"^demo:.*\n\t\$\(BIN\)/waypost (.*)", makefile, re.MULTILINE)
+
+    output = machine.waypost(*command.split()).finish()
+
+    assert re.search(r"\b(\d+) of \1 checks passed", output)
+
+
+def test_registry_serves_its_apis_and_stops_on_ctrl_c(machine: Machine) -> None:
+    node = machine.serve()
+    ready = node.event("ready")
+    machine.waypost("register", "orders", *PERMANENT).finish()
+    host, port = split_host_port(ready["dns"])
+    question = dns.message.make_query("orders.service.waypost", "A")
+
+    for path in ("api/v1/services/orders", "v1/health/service/orders", "eureka/apps/ORDERS"):
+        assert "127.0.0.1" in get(f"http://{ready['http']}/{path}").text
+    assert "process_cpu_seconds_total" in get(f"http://{ready['http']}/metrics").text
+    for send in (dns.query.udp, dns.query.tcp):
+        assert str(send(question, host, PATIENCE_S, port).answer[0][0]) == "127.0.0.1"
+    node.press_ctrl_c()
+    node.finish()
+
+
+def test_registry_serves_more_connections_than_select_accepts(machine: Machine) -> None:
+    raise_files_max()
+    address = split_host_port(machine.serve().event("ready")["http"])
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for _ in range(600):
+            client = http.client.HTTPConnection(*address, timeout=PATIENCE_S)
+            clients.append(stack.enter_context(contextlib.closing(client)))
+            for each in (clients[0], client):
+                each.request("GET", "/healthz")
+                assert b"alive" in each.getresponse().read()
+
+
+def test_data_directory_is_locked_and_survives_a_crash(machine: Machine) -> None:
+    node = machine.serve("--data-dir", "data")
+    machine.waypost("register", "orders", *PERMANENT).finish()
+    machine.waypost("snapshot", "save", "backup", "--server", machine.env["WAYPOST"]).finish()
+    second = machine.waypost("serve", *FREE_PORTS, "--data-dir", "data")
+    second.finish(exits.USAGE)
+    assert f"in use by process {node.event('ready')['pid']}" in second.err
+    assert " INFO waypost.consensus" in node.err
+
+    node.kill()
+    machine.waypost("snapshot", "restore", "backup", "--data-dir", "restored").finish()
+
+    for directory in ("data", "restored"):
+        machine.serve("--data-dir", directory)
+        assert len(machine.json("resolve", "orders")["instances"]) == 1
+
+
+def test_secured_registry_serves_tls(machine: Machine) -> None:
+    (machine.directory / "secret").write_text(machine.waypost("cluster", "secret").finish())
+    data = str(Path("long" * 20, "data"))  # too long for the address of a Unix socket
+    node = machine.serve("--data-dir", data, "--secret-file", "secret", "--https-port", "0")
+    admin = ("--secret-file", "secret") if sys.platform == "win32" else ("--data-dir", data)
+
+    # On Windows, click would expand * to file names by default.
+    line = machine.waypost("allow", "orders", "--register", "*", *admin).finish()
+    tls = ssl.create_default_context(cadata=machine.waypost("ca", *admin).finish())
+    machine.env["WAYPOST"] = line.strip().removeprefix("WAYPOST=")
+
+    assert "#" in line  # With a fingerprint, clients use TLS.
+    machine.waypost("register", "bills", *PERMANENT).finish()
+    assert get(f"https://{node.event('ready')['https']}/healthz", tls).is_success
+
+
+def test_fixture_and_embedded_registry_work(machine: Machine) -> None:
+    (machine.directory / "test_user.py").write_text("""
+import waypost
+
+def test_fixture(waypost_registry):
+    with waypost.ServiceProvider("orders", "http://127.0.0.1:9"):
+        assert len(waypost_registry.instances("orders")) == 1
+
+def test_embedded():
+    with waypost.ServiceRegistry(embedded=True) as registry:
+        registry.register("orders", "http://127.0.0.1:9")
+        assert registry.get_services("orders") == ["http://127.0.0.1:9"]
+""")
+    machine.env["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+
+    output = machine.python("-m", "pytest", "-p", "waypost.testing.plugin", "-W", "error").finish()
+
+    assert "2 passed" in output
+
+
+def test_client_commands_work(machine: Machine) -> None:
+    ready = machine.serve().event("ready")
+    machine.env["WAYPOST"] = ready["native"].replace("127.0.0.1", "localhost")
+    watch = machine.waypost("watch", "orders")
+    watch.event("snapshot")
+    commands = [
+        ["register", "orders", *PERMANENT, "--id", "a", "--version", "1", "--meta", "city=杭州"],
+        *([name, "orders"] for name in ("resolve", "checks", "history", "split")),
+        *(["services"], ["top"], ["status"], ["override", "set", "orders", "a", "--weight", "2"]),
+        *([name, "orders", "a"] for name in ("drain", "undrain", "deregister")),
+        *([name, "--help"] for name in COMMANDS),
+    ]
+    code = f"""
+import sys
+from waypost._cli.main import main
+for sys.argv[1:] in {commands!a}:
+    assert main() == 0, sys.argv
+"""
+
+    machine.python("-c", code).finish()
+
+    assert watch.event("up")["instance"]["meta"] == {"city": "杭州"}
+    watch.press_ctrl_c()
+    watch.finish(exits.INTERRUPTED)
+    console = machine.waypost("ui").event("ready")["url"]
+    assert "<title>" in get(console).text
+
+
+def test_doctor_checks_the_disk_and_names_the_process_on_a_port(machine: Machine) -> None:
+    ready = machine.serve("--data-dir", "data").event("ready")
+    port = ready["native"].rpartition(":")[2]
+
+    doctor = machine.waypost("doctor", "--data-dir", "data", "--port", port)
+
+    doctor.process.wait(PATIENCE_S)  # The exit code depends on the machine.
+    findings = {each["check"]: each["what"] for each in json.loads(doctor.out)["findings"]}
+    assert findings["fsync"].startswith("p50")
+    assert f"in use by process {ready['pid']}" in findings["data"]
+    holder = "another process" if IS_WINE else "a Waypost node"
+    assert f"Port {port} is in use by {holder}" in findings["native port"]
+
+
+def test_errors_name_the_cause(machine: Machine) -> None:
+    taken = machine.serve().event("ready")["native"].rpartition(":")[2]
+    (closed,) = free_ports(1)
+
+    second = machine.waypost("serve", *FREE_PORTS, "--port", taken)
+    client = machine.waypost("status", "--server", f"127.0.0.1:{closed}")
+
+    second.finish(exits.CANNOT_LISTEN)
+    assert "because it is in use by" in second.err
+    client.finish(exits.NO_RESPONSE)
+    assert re.search("connection refused|no response", client.err)  # Windows refuses after 2 s.
+
+
+@pytest.mark.parametrize("ending", ["ctrl-c", "kill"])
+def test_registered_program_ends_with_its_wrapper(machine: Machine, ending: str) -> None:
+    machine.serve()
+    (port,) = free_ports(1)
+    # Unlike http.server, this server does not look up the machine's name, which is slow on macOS.
+    server = f"import socket\ns = socket.create_server(('127.0.0.1', {port}))\nwhile 1: s.accept()"
+    options = ("--port", str(port), "--json", "--linger", "0")
+    wrapper = machine.waypost("register", "web", *options, "--", sys.executable, "-c", server)
+    wrapper.event("registered")
+
+    if ending == "kill":
+        wrapper.kill()
+    else:
+        wrapper.press_ctrl_c()
+        wrapper.event("drained")
+        wrapper.event("deregistered")
+
+    until(lambda: not accepts(port))
+
+
+def test_wrapper_exits_with_the_code_of_its_program(machine: Machine) -> None:
+    machine.serve()
+    register = ("register", "web", "--port", "9", "--")
+
+    machine.waypost(*register, sys.executable, "-c", "raise SystemExit(7)").finish(7)
+    machine.waypost(*register, "no-such-program").finish(127)
+
+
+@only_on_windows
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "serve --check-scripts",
+        "serve --sync-from consul://127.0.0.1:9",
+        "status --data-dir .",
+        "register web --port 9 --stop-signal QUIT -- nginx",
+    ],
+)
+def test_unix_only_option_is_explained(machine: Machine, arguments: str) -> None:
+    program = machine.waypost(*arguments.split())
+
+    program.finish(exits.USAGE)
+    assert "Windows" in program.err
