@@ -25,6 +25,8 @@ _EXTENDED_LIMITS: Final = 9
 _LIMITS_BYTES: Final = 144 if sys.maxsize > 1 << 32 else 112
 _FLAGS_OFFSET: Final = 16
 _KILL_ON_JOB_CLOSE: Final = 0x2000
+_kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
+_kernel.CreateJobObjectW.restype = _kernel.GetCurrentProcess.restype = ctypes.c_void_p
 
 
 class WindowsProgram:
@@ -43,11 +45,9 @@ class WindowsProgram:
         """Do nothing, because Windows has only signals that stop a program."""
 
     def end(self, number: int) -> None:  # noqa: ARG002
-        try:
-            self._process.send_signal(signal.CTRL_BREAK_EVENT)
-        except ProcessLookupError:
-            pass
-        except OSError as error:  # For example, this process has no console.
+        # In Python 3.11, send_signal raises SystemError if this call fails.
+        if not _kernel.GenerateConsoleCtrlEvent(signal.CTRL_BREAK_EVENT, self._process.pid):
+            error = ctypes.WinError(ctypes.get_last_error())  # For example, there is no console.
             warn(f"Killing the program, because it cannot receive Ctrl-Break ({error}).")
             self.kill()
 
@@ -79,14 +79,12 @@ async def start_program(command: Sequence[str], env: Mapping[str, str]) -> Windo
 
 def _end_descendants_at_exit() -> None:
     """Join a job that kills its processes when this process, which holds its only handle, exits."""
-    kernel = ctypes.WinDLL("kernel32", use_last_error=True)
-    kernel.CreateJobObjectW.restype = kernel.GetCurrentProcess.restype = ctypes.c_void_p
-    job = ctypes.c_void_p(kernel.CreateJobObjectW(None, None))
+    job = ctypes.c_void_p(_kernel.CreateJobObjectW(None, None))
     limits = ctypes.create_string_buffer(_LIMITS_BYTES)
     ctypes.c_uint32.from_buffer(limits, _FLAGS_OFFSET).value = _KILL_ON_JOB_CLOSE
     if not (
         job
-        and kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
-        and kernel.AssignProcessToJobObject(job, ctypes.c_void_p(kernel.GetCurrentProcess()))
+        and _kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
+        and _kernel.AssignProcessToJobObject(job, ctypes.c_void_p(_kernel.GetCurrentProcess()))
     ):
         raise ctypes.WinError(ctypes.get_last_error())
