@@ -14,12 +14,13 @@ from typing import Any
 
 import click
 
-from waypost._cli import exits, signals
+from waypost._cli import exits
 from waypost._cli.options import address_option
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.log import log_to_stderr
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
+from waypost._client import signals
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
 from waypost._server.transport.allowed_addresses import Network

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from waypost._cli import exits, signals
+from waypost._cli import exits
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_table
 from waypost._cli.terminal import echo, is_writable
+from waypost._client import signals
 
 if TYPE_CHECKING:
     from waypost._server.sync.backend import Backend

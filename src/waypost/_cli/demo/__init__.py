@@ -96,9 +96,9 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     import os
     import tempfile
 
-    from waypost._cli import signals
     from waypost._cli.demo.processes import DemoFailure, DemoProcesses
     from waypost._cli.demo.screen import DemoScreen
+    from waypost._client import signals
 
     # Silence the client library's warnings, because the demo prints its own messages about
     # disconnects and other failures.

@@ -24,13 +24,14 @@ import click
 import msgspec
 
 import waypost
-from waypost._cli import exits, output, signals
+from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import Word, address_option, duration, json_option, pair
 from waypost._cli.register import child
 from waypost._cli.register.load import ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
+from waypost._client import signals
 from waypost._client.check import complete_checks
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError

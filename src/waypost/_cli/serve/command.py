@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import click
 
-from waypost._cli import exits, signals
+from waypost._cli import exits
 from waypost._cli.options import Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
@@ -41,6 +41,7 @@ from waypost._cli.serve.options import (
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
+from waypost._client import signals
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.member_names import is_member_name

@@ -10,7 +10,7 @@ def _existing(*names: str) -> tuple[int, ...]:
 
 
 STOP: Final = _existing("SIGTERM", "SIGINT", "SIGBREAK")
-"""The signals that stop a command gracefully.
+"""The signals that stop a program gracefully.
 
 On Windows, Ctrl-Break is the only one that a program can send to a single child process.
 """
