@@ -10,9 +10,10 @@ import socket
 from contextlib import closing, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from waypost._client.connection import Connection
+from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.host_names import is_ip_address
 
 log = logging.getLogger("waypost.client")
@@ -20,8 +21,11 @@ log = logging.getLogger("waypost.client")
 _OTHER_LOOPBACK: Final = "127.0.0.2"
 """An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.
 
-It replaces a public host that is a name, because a lookup would block the client's loop.
+It replaces a public host that is a name, because a lookup would block the client's loop. macOS
+has no such address, so the address of the default route is used there.
 """
+_REMOTE_HOSTS: Final = {"ipv4": "192.0.2.1", "ipv6": "2001:db8::1"}
+"""Addresses that are reserved for documentation, so only a default route leads to them."""
 _CONNECT_S: Final = 0.1
 """The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
 _IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
@@ -39,11 +43,20 @@ def default_host(connection: Connection, port: int) -> str:
     return host
 
 
+def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
+    """Return this machine's address on the default route, or "" if there is no such route."""
+    family = socket.AF_INET if version == "ipv4" else socket.AF_INET6
+    with suppress(OSError), closing(_socket.socket(family, socket.SOCK_DGRAM)) as probe:
+        probe.connect((_REMOTE_HOSTS[version], PLACEHOLDER_PORT))  # This sends no packet.
+        return str(probe.getsockname()[0])
+    return ""
+
+
 def _global_ipv6_addresses() -> list[str]:
     try:
         rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]
-    except OSError:
-        return []
+    except OSError:  # Only Linux has the file.
+        return [address] if (address := routed_address("ipv6")) else []
     return [
         str(IPv6Address(int(address, 16)))
         for address, _, _, scope, flags, _ in rows
@@ -55,8 +68,11 @@ def _host_for_registry(connection: Connection, port: int) -> str:
     local, public = connection.local_host, connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local
-    other = public if is_ip_address(public) else _OTHER_LOOPBACK
-    if _may_be_local(public) and (not _accepts(local, port) or _accepts(other, port)):
+    if is_ip_address(public):
+        other = public
+    else:
+        other = _OTHER_LOOPBACK if _may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
+    if _may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
         return public
     warn_about_loopback(local, port)
     return local

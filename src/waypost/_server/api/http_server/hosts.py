@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from waypost._client.own_host import routed_address
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.http_server.errors import UnknownHost
 
@@ -121,9 +122,8 @@ def addresses_of_this_machine() -> set[str]:
 
 def main_address_of_this_machine() -> str:
     """Return the IPv4 address of the default route or of the only interface, or "" if unclear."""
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.connect(("192.0.2.1", 9))  # This only looks up the route, and sends no packet.
-        return str(sock.getsockname()[0])
+    if address := routed_address("ipv4"):
+        return address
     addresses = [each for each in addresses_of_this_machine() if not is_loopback(each)]
     return addresses[0] if len(addresses) == 1 else ""
 
