@@ -6,6 +6,8 @@ late to drain. They receive the signal in one of three ways:
 - through ``signal.signal`` (uvicorn, gunicorn, and granian with WSGI),
 - through an event loop handler (granian, and hypercorn without workers), or
 - through an event that the parent process sets (hypercorn workers).
+
+On Windows, ``console_events`` delays Ctrl-C and Ctrl-Break instead.
 """
 
 import asyncio
@@ -22,7 +24,8 @@ from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from waypost._client.os_threads import has_greenlets, start_thread
+from waypost._client.os_threads import Flag, has_greenlets, start_thread
+from waypost.integrations._inbound.console_events import before_console_event
 
 
 class StopSignal:
@@ -36,7 +39,8 @@ class StopSignal:
 
     def __init__(self, drain: Callable[[], None]) -> None:
         self._drain = drain
-        self._has_begun = self._is_drained = self._is_polled = self.is_fatal = False
+        self._has_begun = self._is_polled = self.is_fatal = False
+        self._drained = Flag()
         self._installed: object = None
 
     @property
@@ -46,8 +50,13 @@ class StopSignal:
     def hold(self) -> None:
         """Install a SIGTERM handler that drains the instance before the server's handler runs.
 
-        This has no effect unless it is called on the main thread.
+        On Unix, this has no effect unless it is called on the main thread.
         """
+        if sys.platform == "win32":
+            if self._installed is None:
+                self._installed = self._drain_and_wait
+                before_console_event(self._drain_and_wait)
+            return
         if not is_main_thread() or self.is_held:
             return
         theirs = signal.getsignal(signal.SIGTERM)
@@ -93,7 +102,7 @@ class StopSignal:
         _under_hypercorn.append(self)  # An application may be registered under several names.
 
         async def until_drained(event: Any, sleep: Callable[[float], Awaitable[None]]) -> None:
-            while not all(each._is_drained for each in _under_hypercorn):
+            while not all(each._drained.is_set for each in _under_hypercorn):
                 for each in _under_hypercorn:
                     each._is_polled = True
                     if event.is_set() and not each._has_begun:
@@ -102,11 +111,17 @@ class StopSignal:
 
         module.check_multiprocess_shutdown_event = until_drained
 
+    def _drain_and_wait(self) -> None:
+        if not self._has_begun:
+            self.is_fatal = signal.getsignal(getattr(signal, "SIGBREAK", 0)) == signal.SIG_DFL
+            self._begin(lambda: None)
+        self._drained.wait()
+
     def _begin(self, then: Callable[[], None]) -> None:
         def drain(is_first: bool) -> None:
             if is_first:
                 self._drain()
-            self._is_drained = True
+            self._drained.set()
             then()
 
         is_first, self._has_begun = not self._has_begun, True
@@ -170,7 +185,5 @@ def signal_main_thread(number: int) -> None:
     """
     if has_greenlets():  # Gevent replaces the id of the main thread with the id of a greenlet.
         os.kill(os.getpid(), number)
-    elif hasattr(signal, "pthread_kill"):
-        signal.pthread_kill(threading.main_thread().ident or 0, number)
     else:
-        signal.raise_signal(number)
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
