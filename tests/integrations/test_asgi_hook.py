@@ -21,6 +21,7 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 import waypost
+from tests.integrations.replicas import until
 from waypost._client import consumer_name
 from waypost.integrations._inbound import first_request
 
@@ -29,7 +30,7 @@ from waypost.integrations._inbound import first_request
 def hooks_end_with_the_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(consumer_name, "served", [])
     yield
-    first_request.note_call()
+    first_request.note_call("orders")
 
 
 def is_registering() -> bool:
@@ -65,8 +66,8 @@ def test_child_of_a_gunicorn_worker_sends_no_first_request() -> None:
     code = """
 import os, threading, gunicorn.arbiter
 from waypost.integrations._inbound import first_request
-first_request.request_soon()
-first_request.note_call()
+first_request.request_soon("orders")
+first_request.note_call("orders")
 if not os.fork():
     os._exit(threading.active_count() - 1)
 assert os.wait()[1] == 0
@@ -102,7 +103,9 @@ def test_later_routes_mounts_and_middleware_work_in_a_test_client(
 
 
 @pytest.mark.parametrize("framework", [FastAPI, Starlette])
-async def test_invalid_middleware_fails_the_startup(framework: type[Starlette]) -> None:
+async def test_invalid_middleware_fails_the_startup(
+    framework: type[Starlette], caplog: pytest.LogCaptureFixture
+) -> None:
     app = waypost.asgi.registered(framework(), "orders")
     middleware: Any = int
     app.add_middleware(middleware, unknown=1)
@@ -111,7 +114,8 @@ async def test_invalid_middleware_fails_the_startup(framework: type[Starlette]) 
 
     with pytest.raises(TypeError):
         await app({"type": "lifespan"}, events.get, events.put)
-    assert not is_registering()
+    assert "startup failed" in caplog.text
+    await until(lambda: not is_registering())
 
 
 @pytest.mark.parametrize("app", [flask.Flask("orders"), lambda: FastAPI(title="orders")])
@@ -146,15 +150,16 @@ def test_hook_on_a_mounted_application_warns() -> None:
     program = """
 import uvicorn, waypost
 from starlette.applications import Starlette
-from waypost.integrations._inbound import first_request
-first_request.SEARCH_S = 0
-outer = Starlette()
+from waypost.integrations._inbound import startup
+startup.WARN_S = 0
+outer = waypost.asgi.registered(Starlette(), "shop", registry="static:a=127.0.0.1:1")
 outer.mount("/api", waypost.asgi.registered(Starlette(), "orders"))
 uvicorn.run(outer, port=0, log_level="error")
 """
     command = [sys.executable, "-c", program]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         try:
+            assert "shop is not registered, because the registry's" in server.stderr.readline()
             assert "not a mounted one" in server.stderr.readline()
         finally:
             server.kill()

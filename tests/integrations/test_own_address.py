@@ -1,14 +1,18 @@
 """The hooks find the address of their own application among the sockets of a process."""
 
+import re
 import socket
+import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from wsgiref.simple_server import make_server
 
+import grpc
 import httpx
 import pytest
 from aiohttp import test_utils, web
@@ -16,7 +20,7 @@ from starlette.applications import Starlette
 
 import waypost
 from waypost._client import consumer_name, own_host
-from waypost.integrations._inbound import first_request
+from waypost.integrations._inbound import first_request, measured_apps, own_address, own_sockets
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi
 from waypost.integrations._inbound.own_address import (
@@ -24,6 +28,7 @@ from waypost.integrations._inbound.own_address import (
     PROBE_PATH,
     AddressSearch,
     Listening,
+    why_unverified,
 )
 
 
@@ -31,7 +36,8 @@ from waypost.integrations._inbound.own_address import (
 def hooks_end_with_the_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(consumer_name, "served", [])
     yield
-    first_request.note_call()
+    for service in ("orders", "shop"):
+        first_request.note_call(service)
 
 
 def not_found(_: Any, start_response: Any) -> list[bytes]:
@@ -54,7 +60,7 @@ def wsgi_server(*services: str) -> Iterator[int]:
 
 def port_of(service: str) -> int:
     search = AddressSearch(None, service)
-    while (found := search()) is None:
+    while isinstance(found := search(), str):
         pass
     return found.port
 
@@ -68,7 +74,7 @@ def test_plaintext_server_of_another_application_gets_no_tls_handshake(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with wsgi_server():
-        assert AddressSearch(None, "orders")() is None
+        assert "does not respond" in str(AddressSearch(None, "orders")())
 
     assert "code 400" not in capsys.readouterr().err
 
@@ -108,3 +114,93 @@ def test_server_without_ipv4_is_registered_at_an_ipv6_address(
 
     with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=is_dual) as server:
         assert own_host.default_host(connection, server.getsockname()[1]) == expected
+
+
+@pytest.fixture
+def without_own_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the servers of the test appear to belong to another process."""
+    monkeypatch.setattr(own_address, "own_addresses", set)
+    monkeypatch.setattr(own_address, "_UNCONFIRMED_S", -1)
+
+
+@pytest.mark.usefixtures("without_own_sockets")
+@pytest.mark.parametrize("evidence", ["imported", "loaded", "started"])
+@pytest.mark.parametrize("arrives_here", [True, False])
+def test_port_of_a_proxy_is_used_only_if_the_probe_arrives_in_this_process(
+    monkeypatch: pytest.MonkeyPatch, evidence: Any, arrives_here: bool
+) -> None:
+    monkeypatch.setattr(own_address, "_probed", set[str]())
+    if not arrives_here:
+        monkeypatch.setattr(measured_apps, "is_probe_for", lambda *_: True)
+    with wsgi_server("orders") as port:
+        found = AddressSearch(port, "orders", None, evidence)()
+
+    assert (found == Listening("", port, is_own=False)) == arrives_here
+    assert (found == "") == (evidence == "imported" and not arrives_here)
+
+
+@pytest.mark.usefixtures("without_own_sockets")
+@pytest.mark.parametrize("evidence", ["imported", "loaded", "started"])
+def test_only_a_started_server_uses_a_port_that_hides_the_hook(evidence: Any) -> None:
+    with wsgi_server() as port:
+        found = AddressSearch(port, "orders", None, evidence)()
+
+    assert isinstance(found, Listening) == (evidence == "started")
+
+
+def test_script_probes_the_port_of_another_process_once(
+    without_own_sockets: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with wsgi_server() as port:
+        search = AddressSearch(port, "orders")
+        assert [search(), search()] == ["", ""]
+
+    assert capsys.readouterr().err.count(PROBE_PATH) == 1
+
+
+def test_failure_to_list_the_sockets_is_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(own_sockets, "_IS_WINDOWS", True)
+    monkeypatch.setitem(sys.modules, "psutil", None)
+
+    assert "psutil cannot be imported" in str(AddressSearch(None, "orders")())
+
+
+def test_script_with_a_grpc_server_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = grpc.server(ThreadPoolExecutor(1))
+    address = "127.0.0.1", server.add_insecure_port("127.0.0.1:0")
+    monkeypatch.setattr(own_address, "own_addresses", lambda: {address})
+    server.start()
+    try:
+        assert AddressSearch(None, "orders")() == ""
+        assert str(address[1]) in str(AddressSearch(None, "orders", None, "started")())
+    finally:
+        server.stop(0).wait()
+
+
+@pytest.mark.usefixtures("without_own_sockets")
+@pytest.mark.parametrize(
+    ("services", "reason"),
+    [(["orders"], "^$"), (["billing"], "another service"), ([], "does not respond")],
+)
+def test_registered_address_must_lead_to_the_service(services: list[str], reason: str) -> None:
+    with wsgi_server(*services) as port:
+        assert re.search(reason, why_unverified(("127.0.0.1", port), "orders", is_http=True))
+
+    assert "cannot connect" in why_unverified(("127.0.0.1", port), "orders", is_http=False)
+
+
+def test_named_public_host_is_used_without_a_second_loopback_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # macOS assigns only 127.0.0.1 to its loopback interface.
+    monkeypatch.setattr(own_host, "_may_be_local", lambda host: host != "127.0.0.2")
+    monkeypatch.setattr(own_host, "routed_address", lambda _: "127.0.0.3")
+    connection: Any = SimpleNamespace(
+        local_host="127.0.0.1", welcome=SimpleNamespace(public_host="node.invalid")
+    )
+
+    with socket.create_server(("127.0.0.1", 0)) as local:
+        port = local.getsockname()[1]
+        assert own_host.default_host(connection, port) == "127.0.0.1"
+        with socket.create_server(("127.0.0.3", port)):
+            assert own_host.default_host(connection, port) == "node.invalid"

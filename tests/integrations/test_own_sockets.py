@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from waypost.integrations._inbound import own_sockets
-from waypost.integrations._inbound.own_address import AddressSearch
+from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.own_sockets import (
     has_unaccepted_connections,
     own_addresses,
@@ -54,10 +54,10 @@ def test_bound_socket_is_found_only_after_it_listens() -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         search = AddressSearch(server.getsockname()[1], "orders")
-        assert search() is None
+        assert not isinstance(search(), Listening)
 
         server.listen()
-        assert search() == ("127.0.0.1", server.getsockname()[1], False)
+        assert search() == Listening(*server.getsockname())
 
 
 def test_backlog_counts_only_waiting_connections() -> None:

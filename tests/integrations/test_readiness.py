@@ -22,6 +22,7 @@ from waypost._protocol.identities import Grants
 from waypost._server.app import _public_host
 from waypost.integrations._inbound import server_registration
 from waypost.integrations._inbound.async_server import AsyncServer
+from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.readiness import readiness_response
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._inbound.workers import SoleWorker
@@ -31,7 +32,7 @@ from waypost.integrations._inbound.workers import SoleWorker
 async def server(registry: str, **more: Any) -> AsyncIterator[None]:
     options: Any = {"registry": registry, "port": 9, **more}
     registration = ServerRegistration("orders", None, options)
-    registration.start()
+    registration.start(lambda: Listening("", 9))
     try:
         yield
     finally:
@@ -183,7 +184,7 @@ async def test_worker_that_has_closed_its_socket_does_not_register(
             return self.is_alone
 
     worker = WaitingWorker()
-    monkeypatch.setattr(server_registration, "join_workers", lambda *_: worker)
+    monkeypatch.setattr(server_registration, "join_workers", lambda *_, **__: worker)
     async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=False)
         with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -66,7 +66,8 @@ class HookOptions(ServeOptions, total=False):
     keyword arguments of ``Registry.register``.
 
     Attributes:
-        port: The port to register. Defaults to the port that the server listens on.
+        port: The port to register. Defaults to the port that the server listens on. It may belong
+            to a proxy or a port mapping.
     """
 
     port: int

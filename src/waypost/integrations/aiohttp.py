@@ -76,7 +76,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         server.start(is_ready=lambda: app.frozen)
 
     measure(app, name, server.meter)
-    app.on_startup.append(started)
+    app.on_startup.insert(0, started)
     app.on_shutdown.insert(0, lambda _: server.stop())
     return app
 

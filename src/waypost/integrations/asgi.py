@@ -6,7 +6,6 @@ Example::
 """
 
 import inspect
-import os
 import sys
 import types
 from typing import Any, TypeVar, Unpack, cast
@@ -14,8 +13,7 @@ from typing import Any, TypeVar, Unpack, cast
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.mcp_server import OpenWork, OwnHosts
-from waypost.integrations._inbound.measured_apps import MeasuredAsgi, is_callable_with
-from waypost.integrations._inbound.server_registration import HOST_VARIABLE
+from waypost.integrations._inbound.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
@@ -37,7 +35,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
 
     Returns:
         The application to serve. An application object, such as a ``FastAPI`` instance, is modified
-        in place and returned. A function is wrapped.
+        in place and returned. A function is wrapped. The result can be pickled if ``app`` can.
 
     Raises:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
@@ -49,48 +47,94 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "
             "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
         )
+    if not inspect.iscoroutinefunction(type(app).__call__):
+        return cast("_App", _HookedFunction(app, server))
+    if _is_sanic(app):
+        from waypost.integrations._inbound.sanic_server import add_listeners
+
+        add_listeners(app, server)
+    _hook_object(app, server)
+    return app
+
+
+def _is_sanic(app: object) -> bool:
+    return "sanic" in sys.modules and isinstance(app, sys.modules["sanic"].Sanic)
+
+
+def _measured(app: Any, server: AsyncServer) -> MeasuredAsgi:
+    """Wrap an application in the middleware that starts and stops its registration."""
+    name, options = server.registration.name, server.options
     server.stop_signal.hold_hypercorn()
 
     def started_by_daphne() -> None:
         server.cancels_requests = True
         measured.start_without_lifespan()
 
+    if options.get("mcp") is not None or "mcp" in (options.get("meta") or {}):
+        app = work = OpenWork(OwnHosts(app, name, server.registration.host))
+        server.has_open_work = work.exists
+    measured = MeasuredAsgi(app, name, server.meter, server.start, server.stop, server.prepare)
+    if "daphne.server" in sys.modules:
+        # Django projects may import Daphne under any server, but only Daphne runs the reactor.
+        sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)
+    first_request.request_soon(name)
+    return measured
+
+
+class _HookedFunction(AppWrapper):
+    def __init__(self, app: Any, server: AsyncServer) -> None:
+        super().__init__(app)
+        self._server, self._measured = server, _measured(app, server)
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        await self._measured(scope, receive, send)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _HookedFunction, (self._app, self._server)
+
+
+def _hook_object(app: Any, server: AsyncServer) -> None:
     base: Any = type(app)
-    is_object = inspect.iscoroutinefunction(base.__call__)
 
     async def call_app(scope: Any, receive: Any, send: Any) -> None:
         # Look the method up for each call, because tracing libraries may patch it later.
         await base.__call__(app, scope, receive, send)
 
-    inner: Any = call_app if is_object else app
-    if options.get("mcp") is not None or "mcp" in (options.get("meta") or {}):
-        host = options.get("host") or os.environ.get(HOST_VARIABLE)
-        inner = work = OpenWork(OwnHosts(inner, name, host))
-        server.has_open_work = work.exists
-    measured = MeasuredAsgi(inner, name, server.meter, server.start, server.stop)
-    if "daphne.server" in sys.modules:
-        # Django projects may import Daphne under any server, but only Daphne runs the reactor.
-        sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)
-    first_request.request_soon()
-    if not is_object:
-        return cast("_App", measured)
+    measured = _measured(call_app, server)
 
     async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
         await measured(scope, receive, send)
 
+    def reduce(app: Any, protocol: int) -> Any:
+        """Pickle the object with its original class, and hook the copy."""
+        reduced = base.__reduce_ex__(app, protocol)
+        if isinstance(reduced, str):  # The name of a global object.
+            return reduced
+        create, arguments, *state = reduced
+        create, *arguments = (base if each is type(app) else each for each in (create, *arguments))
+        return _create_hooked, (server, create, *arguments), *state
+
     # 'python main.py' may import main.py a second time, and hook the same object again.
+    name = server.registration.name
     servers: dict[str, AsyncServer] = getattr(base, "_waypost_servers", {})
     if name in servers:
         servers[name].is_replaced = True
     members: dict[str, Any] = {
         "__call__": call_measured,
+        "__reduce_ex__": reduce,
         "_waypost_servers": {**servers, name: server},
     }
-    if "sanic" in sys.modules and isinstance(app, sys.modules["sanic"].Sanic):
-        from waypost.integrations._inbound.sanic_server import hook_sanic
+    if _is_sanic(app):
+        from waypost.integrations._inbound.sanic_server import methods_for
 
-        members |= hook_sanic(app, server)
+        members |= methods_for(base, server)
     _override(app, members)
+
+
+def _create_hooked(server: AsyncServer, create: Any, *arguments: Any) -> Any:
+    """Create and hook an object that is being unpickled, before its state is restored."""
+    app = create(*arguments)
+    _hook_object(app, server)
     return app
 
 

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._client.desired_state import PLACEHOLDER_PORT
+from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._options import HookOptions
 
@@ -40,9 +41,15 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """
     signals = import_module("celery.signals")
     options.setdefault("port", PLACEHOLDER_PORT)
-    registration = ServerRegistration(name, None, options)
+    registration = ServerRegistration(name, None, options, is_http=False)
+    found: Listening | str = "the Celery worker is not consuming tasks. Check its broker."
+
+    def starting(instance: Any, **_: object) -> None:
+        if instance.app is app:
+            registration.start(lambda: found)
 
     def ready(sender: Any, **_: object) -> None:
+        nonlocal found
         if sender.app is app:
             queues = [queue.name for queue in sender.task_consumer.queues]
             registration.details["tags"] = [*options.get("tags", ()), *queues]
@@ -50,7 +57,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
                 "celery": sender.hostname,
                 **(options.get("meta") or {}),
             }
-            registration.start()
+            found = Listening("", options.get("port", PLACEHOLDER_PORT))
+            registration.start(lambda: found)  # An embedded worker sends no earlier signal.
 
     def stopping(**_: object) -> None:
         registration.stop(drain=False)
@@ -73,6 +81,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             registration.why_unable = lambda: "the Celery worker has lost its broker"
 
     cast("Any", app).steps["consumer"].add(BrokerHealth)
+    signals.celeryd_after_setup.connect(starting, weak=False)
     signals.worker_ready.connect(ready, weak=False)
     signals.worker_shutting_down.connect(stopping, weak=False)
     return app

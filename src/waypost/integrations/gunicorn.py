@@ -10,7 +10,7 @@ The master process holds the registration, so the instance survives worker resta
 import os
 import re
 from collections.abc import Callable
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.os_threads import refuse_eventlet
@@ -29,6 +29,8 @@ from waypost.integrations._options import HookOptions
 from waypost.model import Instance
 
 __all__ = ["HookOptions", "registered"]
+
+_NO_WORKER: Final = "no gunicorn worker has loaded the application. See the log of the workers."
 
 
 def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], None]:
@@ -101,6 +103,6 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
 
         server.app.wsgi = load
         StopSignal(lambda: registration.stop(drain=True)).hold()
-        registration.start(lambda: found if workers.has_started() else None)
+        registration.start(lambda: found if workers.has_started() else _NO_WORKER)
 
     return when_ready

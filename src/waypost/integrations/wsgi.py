@@ -18,13 +18,14 @@ from waypost._client.forks import running_uwsgi
 from waypost.integrations import gunicorn
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi, is_callable_with
-from waypost.integrations._inbound.own_address import AddressSearch, Listening
+from waypost.integrations._inbound.own_address import AddressSearch, Evidence, Listening
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     finish_requests,
     registered_by_master,
     stop_all,
 )
+from waypost.integrations._inbound.startup import follow_import, is_called_by_server
 from waypost.integrations._inbound.stop_signal import (
     StopSignal,
     gunicorn_worker,
@@ -86,12 +87,23 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     if (arbiter := _preloading_gunicorn()) is not None:
         _add_when_ready(arbiter, gunicorn.registered(name, **options))
         return app
-    meter = _meter_for(name, options)
     flask: Any = app
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
-        flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, name, meter)
+        flask.wsgi_app = _HookedWsgi(flask.wsgi_app, name, options)
         return app
-    return cast("_App", MeasuredWsgi(app, name, meter))
+    return cast("_App", _HookedWsgi(app, name, options))
+
+
+class _HookedWsgi(MeasuredWsgi):
+    """A wrapper whose copy is hooked again when it is unpickled."""
+
+    def __init__(self, app: Any, name: str, options: HookOptions) -> None:
+        super().__init__(app, name, _meter_for(name, options))
+        self._options = options
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The application is state and not an argument, because it may refer to this wrapper.
+        return _HookedWsgi, (None, self._service, self._options), {"_app": self._app}
 
 
 def _meter_for(name: str, options: HookOptions) -> LoadMeter:
@@ -126,7 +138,9 @@ _stop_signal: Final = StopSignal(_drain)
 
 def _register_process(registration: ServerRegistration, port: int | None) -> None:
     _stop_signal.hold_hypercorn()
-    if is_main_thread() and hasattr(signal, "SIGURG"):
+    if not hasattr(signal, "SIGURG"):  # On Windows, any thread can delay the stop.
+        registration.on_look = _stop_signal.hold
+    elif is_main_thread():
         # The server installs its SIGTERM handler after this function returns, and only the main
         # thread can replace a signal handler. The background thread therefore sends SIGURG to the
         # main thread, whose SIGURG handler wraps the server's SIGTERM handler. SIGURG is safe to
@@ -135,15 +149,17 @@ def _register_process(registration: ServerRegistration, port: int | None) -> Non
         registration.on_look = lambda: (
             None if _stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
-    search, worker = AddressSearch(port, registration.name), gunicorn_worker()
+    evidence: Evidence = "loaded" if is_called_by_server() else "imported"
+    search = AddressSearch(port, registration.name, registration.host, evidence)
+    why_importing, worker = follow_import(), gunicorn_worker()
     if worker is not None:  # Gunicorn installs its handler before it imports the application.
         _stop_signal.hold()
 
-    def find() -> Listening | None:
-        found = search()
+    def find() -> Listening | str:
+        found = why_importing() or search()
         # A worker that received SIGTERM during the import will exit without a drain. It must not
         # take over the instance from the other workers, or register a new one after their drain.
-        return found if worker is None or worker.alive else None
+        return found if worker is None or worker.alive else ""
 
     registration.start(find, is_worker=True)
     atexit.register(registration.stop, drain=False)

@@ -53,7 +53,9 @@ def stop():
 if os.environ["WHEN"] == "importing":
     stop()
 else:
-    module.join_workers = lambda *args, join=module.join_workers: stop() or join(*args)
+    module.join_workers = lambda *args, join=module.join_workers, **more: (
+        stop() or join(*args, **more)
+    )
 app = waypost.wsgi.registered(print, "orders", port=int(os.environ["PORT"]))
 time.sleep(1)
 """
@@ -200,12 +202,12 @@ async def test_uwsgi_configuration_that_cannot_work_is_refused(options: str, fix
 
 async def test_script_that_imports_the_application_is_silent() -> None:
     script = """
-import time, waypost
-from waypost.integrations._inbound import server_registration as module
-searches, is_listening = [], module.is_listening
-module.SEARCH_S, module.is_listening = 0, lambda: searches.append(1) or is_listening()
-waypost.wsgi.registered(print, "orders")
-while not searches:
+import os, time, waypost
+from waypost.integrations._inbound import startup
+looks, note = [], startup.DelayWarning.note
+startup.WARN_S, startup.DelayWarning.note = 0, lambda *args: looks.append(note(*args))
+waypost.wsgi.registered(print, "orders", port=int(os.environ["PORT"]))
+while len(looks) < 3:
     time.sleep(0.01)
 """
     async with empty_fleet(shlex.join(["python", "-c", script]), 1) as there:

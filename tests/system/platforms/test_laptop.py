@@ -18,6 +18,7 @@ from pathlib import Path
 import dns.message
 import dns.query
 import httpx
+import psutil
 import pytest
 from tests.docs.runner import ROOT, blocks_of
 from tests.system.platforms.machine import FREE_PORTS, PATIENCE_S, Machine, accepts, until
@@ -77,6 +78,64 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
     until(lambda: get(f"http://{address}/api/v1/services/orders").is_success, lambda: server.err)
 
     assert machine.python("-W", "error", "-c", consumer).finish() == "{'name': 'tea'}\n"
+
+
+HOOKED = """
+import ctypes, os, sys, threading, time, waypost
+from starlette.applications import Starlette
+from waypost.integrations._inbound import server_registration as module
+
+def press_ctrl_c():
+    while not os.path.exists("stop"):
+        time.sleep(0.05)
+    # Windows delivers a console event in this way, but only to all programs of a console.
+    ctypes.windll.kernel32.CreateThread(None, 0, ctypes.windll.kernelbase.CtrlRoutine, 0, 0, None)
+
+def join(*args, join=module.join_workers, **more):
+    workers = join(*args, **more)
+    open(f"joined-{os.getpid()}", "w").close()
+    if sys.platform == "win32" and not os.path.exists("stop"):
+        threading.Thread(target=press_ctrl_c, daemon=True).start()
+    return workers
+
+module.join_workers = join
+"""
+
+
+@pytest.mark.parametrize(
+    ("hook", "command", "workers"),
+    [
+        ("asgi.registered(Starlette(), 'orders')", "uvicorn --port 0 --workers 2", 2),
+        ("wsgi.registered(lambda *_: [], 'orders')", "waitress --listen 0.0.0.0:0", 1),
+    ],
+    ids=["uvicorn", "waitress"],
+)
+def test_hooked_server_is_one_instance_and_is_drained(
+    machine: Machine, hook: str, command: str, workers: int
+) -> None:
+    machine.serve()
+    (machine.directory / "orders.py").write_text(f"{HOOKED}app = waypost.{hook}")
+    watch = machine.waypost("watch", "orders")
+    watch.event("snapshot")
+    server = machine.python("-m", *command.split(), "orders:app")
+    machine.callback(kill_children, server.process.pid)
+    until(lambda: len([*machine.directory.glob("joined-*")]) == workers, lambda: server.err)
+    watch.event("up")
+    assert len(machine.json("resolve", "orders")["instances"]) == 1
+
+    if sys.platform == "win32":
+        (machine.directory / "stop").touch()
+    else:
+        server.process.terminate()
+
+    until(lambda: '"draining"' in watch.out, lambda: watch.out + server.err)
+
+
+def kill_children(pid: int) -> None:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        for child in psutil.Process(pid).children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
 
 
 def test_demo_passes(machine: Machine) -> None:

@@ -43,8 +43,11 @@ def not_implemented(*_: object) -> NoReturn:
 
 
 def imitate_windows() -> None:
-    import waypost._consensus.storage.files  # noqa: F401  (its Windows half needs Windows)
+    # These modules choose by sys.platform. Only a real Windows Python can run their other branch.
+    import waypost._consensus.storage.files  # noqa: F401
+    from waypost.integrations._inbound import byte_locks, own_sockets  # noqa: F401
 
+    vars(own_sockets)["socket"] = sys.modules["_socket"]
     # httpcore imports Trio if it is installed, and Trio would choose its Unix implementation.
     sys.modules.update(dict.fromkeys([*UNIX_MODULES, "trio"]))
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)
@@ -53,10 +56,6 @@ def imitate_windows() -> None:
             vars(module).pop(name, None)
     for name in ("add_signal_handler", "remove_signal_handler", "add_reader", "add_writer"):
         setattr(asyncio.SelectorEventLoop, name, not_implemented)
-
-    from waypost.integrations._inbound import own_sockets
-
-    vars(own_sockets)["socket"] = sys.modules["_socket"]  # Its code for Windows needs psutil.
 
 
 if __name__ == "__main__":

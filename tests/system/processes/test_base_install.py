@@ -24,7 +24,7 @@ WAYPOST = "import sys; from waypost._cli.main import main; sys.exit(main())"
 INSTALL_COMMAND = "pip install './waypost[server]'"
 
 APPLICATION = """
-import logging, multiprocessing, pkgutil, threading, time
+import logging, pkgutil, threading, time
 from importlib import import_module
 from wsgiref.simple_server import make_server
 
@@ -44,7 +44,6 @@ def hello(environ, start_response):
     return [b"hello"]
 
 logging.basicConfig()
-multiprocessing.parent_process = multiprocessing.current_process  # run as a server's worker
 server = make_server("127.0.0.1", 0, None)
 port = server.server_port
 server.set_app(waypost.wsgi.registered(hello, "hooked", host="127.0.0.1", port=port))

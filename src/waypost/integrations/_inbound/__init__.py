@@ -3,5 +3,5 @@
 ``server_registration`` manages the lifecycle of the instance. It finds the port with
 ``own_address``, shares the instance between processes with ``workers``, and reports the load
 measured by ``load_meter``. ``stop_signal`` delays the server's shutdown until the instance is
-drained.
+drained. ``startup`` warns if the registration is late.
 """

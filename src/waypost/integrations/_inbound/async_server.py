@@ -2,11 +2,12 @@
 
 import asyncio
 import atexit
+import logging
 import sys
-import traceback
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import AddressSearch, is_listening
 from waypost.integrations._inbound.server_registration import (
@@ -14,17 +15,15 @@ from waypost.integrations._inbound.server_registration import (
     finish_requests,
     registered_by_master,
 )
+from waypost.integrations._inbound.startup import is_called_by_test_client
 from waypost.integrations._inbound.stop_signal import StopSignal, is_hypercorn
 from waypost.integrations._options import HookOptions
 
-_TEST_CLIENTS: Final = (
-    "aiohttp.test_utils",
-    "daphne.testing",
-    "litestar.testing",
-    "sanic_testing",
-    "starlette.testclient",
+log = logging.getLogger("waypost.integrations")
+
+_STARTING: Final = (
+    "the application's startup has not finished. Find the startup or lifespan handler that blocks."
 )
-"""Modules that start an application for a test, in some cases on a real port."""
 
 
 class AsyncServer:
@@ -41,11 +40,24 @@ class AsyncServer:
     def __init__(self, name: str, options: HookOptions) -> None:
         self.meter = LoadMeter()
         self.registration = ServerRegistration(name, self.meter, options)
-        self.registration.has_closed = lambda found: not is_listening(found.port)
+        self.registration.has_closed = lambda found: found.is_own and not is_listening(found.port)
         self.stop_signal = StopSignal(self._drain)
         self.cancels_requests = self.is_replaced = False
         self.has_open_work: Callable[[], bool] | None = None
-        self._port = options.get("port")
+        self.options = options
+        self._is_ready: Callable[[], bool] = lambda: True
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the arguments, so that a copy registers when it is served."""
+        return (
+            AsyncServer,
+            (self.registration.name, self.options),
+            {"is_replaced": self.is_replaced},
+        )
+
+    def prepare(self, *, holds_signal: bool = True) -> None:
+        """Report that the application's startup begins, so that a slow startup is logged."""
+        self.start(holds_signal=holds_signal, is_ready=lambda: False)
 
     def start(
         self, *, holds_signal: bool = True, is_ready: Callable[[], bool] = lambda: True
@@ -56,13 +68,18 @@ class AsyncServer:
             holds_signal: Whether to drain the instance before the server receives SIGTERM.
             is_ready: Returns False while the application is still starting.
         """
-        registration, search = self.registration, AddressSearch(self._port, self.registration.name)
+        registration, self._is_ready = self.registration, is_ready
+        first_request.note_call(registration.name)
         if (
             self.is_replaced
+            or registration.is_running
             or registration.name in registered_by_master
-            or _is_started_by_test_client()
+            or is_called_by_test_client()
         ):
             return
+        search = AddressSearch(
+            self.options.get("port"), registration.name, registration.host, "started"
+        )
         loop = _running_loop()
 
         # Some servers install their signal handler only after the application has started.
@@ -72,12 +89,20 @@ class AsyncServer:
 
         if holds_signal:
             registration.on_look = hold_once
-        registration.start(lambda: search() if is_ready() else None, program=loop, is_worker=True)
+        registration.start(
+            lambda: search() if self._is_ready() else _STARTING, program=loop, is_worker=True
+        )
         atexit.register(registration.stop, drain=False)  # Not every server reports its shutdown.
 
     async def stop(self, *, drain: bool = False) -> None:
         """End the registration. Pass ``drain=True`` only if the server still accepts requests."""
         atexit.unregister(self.registration.stop)
+        if self.registration.is_running and not self._is_ready():
+            log.warning(
+                "%s is not registered, because the application's startup failed. Fix the error in "
+                "its lifespan handler.",
+                self.registration.name,
+            )
         is_trio = isinstance(_running_loop(), _TrioLoop)
         in_thread = sys.modules["trio"].to_thread.run_sync if is_trio else asyncio.to_thread
         await in_thread(lambda: self.registration.stop(drain=drain))
@@ -88,11 +113,6 @@ class AsyncServer:
             finish_requests(self.has_open_work)
         elif self.cancels_requests or self.stop_signal.is_fatal or is_hypercorn():
             finish_requests(lambda: self.meter.has_requests)
-
-
-def _is_started_by_test_client() -> bool:
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return any(module.startswith(_TEST_CLIENTS) for module in modules)
 
 
 class _TrioLoop:

@@ -5,70 +5,73 @@ until the server is registered. If the server responds without calling the appli
 probably on a mounted application, and this module logs a warning.
 """
 
-import logging
 import os
 import sys
-import threading
+from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
 from waypost._client.os_threads import Flag, start_thread
 from waypost.integrations._inbound.own_address import AddressSearch
-from waypost.integrations._inbound.server_registration import LOOK_S, SEARCH_S
+from waypost.integrations._inbound.server_registration import SLOW_LOOK_S, pause_after
+from waypost.integrations._inbound.startup import DelayWarning, follow_import
 
-log = logging.getLogger("waypost.integrations")
-
-_LIFESPAN_MODULES: Final = ("uvicorn.lifespan.on", "hypercorn.asyncio.run")
-"""The servers that send lifespan events, and are probed only if none arrives for a long time."""
-_SERVER_MODULES: Final = ("uvicorn.lifespan.off", "granian.server", "gunicorn.workers.gasgi")
+_LIFESPAN_MODULES: Final = ("uvicorn.lifespan.on", "hypercorn.asyncio.run", "hypercorn.trio.run")
+"""The servers that send lifespan events, and are rarely probed."""
+_SERVER_MODULES: Final = (
+    "granian.server",
+    "gunicorn.workers.gasgi",
+    "uvicorn.lifespan.off",
+)
 """A process that has imported none of these modules, such as a test, is never probed."""
+_NOT_CALLED: Final = (
+    "the server has not called the application. Pass waypost.asgi.registered the application that "
+    "the server runs, not a mounted one."
+)
 
-_may_probe = threading.Lock()
-"""The first hook acquires this lock and keeps it, so that a process has at most one thread."""
-_stopping = Flag()
-_was_called = False
+_stopping: Final[dict[str, Flag]] = {}
+"""The flag that ends the only thread of each service."""
+_called: Final[set[str]] = set()
 
 
-def request_soon() -> None:
+def request_soon(service: str) -> None:
     """Probe this process's ports in the background until ``note_call`` is called."""
-    if not _may_probe.acquire(blocking=False):
+    if service in _stopping:
         return
+    why_importing = follow_import()
+
+    def start() -> None:
+        # A forked worker must not share the flag of its master.
+        stopping = _stopping[service] = Flag()
+        if service not in _called:  # The children of a worker, such as a pool, serve no requests.
+            start_thread(lambda: _probe(service, why_importing, stopping), "waypost first request")
+
+    def stop() -> None:
+        _stopping[service].set()
+
+    start()
     if "gunicorn.arbiter" in sys.modules:
         # With --preload, the master imports the application, but only the workers serve it.
-        os.register_at_fork(after_in_parent=_stop, after_in_child=_start)
-    _start()
+        os.register_at_fork(after_in_parent=stop, after_in_child=start)
 
 
-def note_call() -> None:
+def note_call(service: str) -> None:
     """Record that a server has called the application, so that no request is needed."""
-    global _was_called  # noqa: PLW0603
-    _was_called = True
-    _stop()
+    _called.add(service)
+    if service in _stopping:
+        _stopping[service].set()
 
 
-def _start() -> None:
-    global _stopping  # noqa: PLW0603  A forked worker must not share the state of its master.
-    if not _was_called:  # The children of a worker, such as a process pool, serve no requests.
-        _stopping = Flag()
-        start_thread(_probe, "waypost first request")
-
-
-def _stop() -> None:
-    _stopping.set()
-
-
-def _probe() -> None:
+def _probe(service: str, why_importing: Callable[[], str], stopping: Flag) -> None:
     # Keep probing after a response, because another worker may have sent that response.
-    search, slows_s = AddressSearch(None), monotonic() + SEARCH_S
-    has_warned = False
-    while not _stopping.wait(LOOK_S if monotonic() < slows_s else 1.0):
-        is_late = monotonic() > slows_s
-        modules = _SERVER_MODULES + _LIFESPAN_MODULES if is_late else _SERVER_MODULES
-        if not any(name in sys.modules for name in modules):
-            continue
-        if search() is None and is_late and search.has_foreign_responses and not has_warned:
-            has_warned = True
-            log.warning(
-                "The application is not registered, because the server has not called it. Pass "
-                "waypost.asgi.registered the application that the server runs, not a mounted one."
-            )
+    search, warning = AddressSearch(None, service), DelayWarning(service)
+    began_s = probed_s = monotonic()
+    while not stopping.wait(pause_after(began_s)):
+        is_due = monotonic() > probed_s + SLOW_LOOK_S
+        modules = _SERVER_MODULES + _LIFESPAN_MODULES if is_due else _SERVER_MODULES
+        if why := why_importing():
+            warning.note(why)
+        elif any(name in sys.modules for name in modules):
+            found, probed_s = search(), monotonic()
+            why = found if isinstance(found, str) else ""
+            warning.note(_NOT_CALLED if why and search.has_replies else why)

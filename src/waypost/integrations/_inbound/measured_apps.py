@@ -6,13 +6,11 @@ port.
 
 import asyncio
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
 from waypost._client.host_names import is_ip_address
 from waypost.balance.outcome import outcome_of_status
-from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
@@ -21,8 +19,6 @@ from waypost.integrations._inbound.own_address import (
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
-
-log = logging.getLogger("waypost.integrations")
 
 Step = Callable[[], Awaitable[None]]
 
@@ -142,28 +138,29 @@ class MeasuredAsgi(_MeasuredApp):
         meter: LoadMeter,
         started: Callable[[], None],
         stopping: Step | None = None,
+        starting: Callable[[], None] = lambda: None,
     ) -> None:
         """Wrap an ASGI application.
 
-        The ``started`` callback runs after the application has started up. The ``stopping``
-        callback runs before the application shuts down. If the server does not use the lifespan
-        protocol, ``started`` runs before the first request, and ``stopping`` never runs.
+        The ``starting`` callback runs before the application starts up, and ``started`` runs
+        afterwards. The ``stopping`` callback runs before the application shuts down, or when its
+        startup has failed. If the server does not use the lifespan protocol, ``started`` runs
+        before the first request, and the others never run.
         """
         super().__init__(app, service, meter)
-        self._started, self._stopping = started, stopping
-        self._has_server = self._lacks_startup = False
+        self._starting, self._started, self._stopping = starting, started, stopping
+        self._has_server = False
 
     def start_without_lifespan(self) -> None:
         """Run the ``started`` callback for a server that will send no lifespan events."""
         if not self._has_server:
             self._has_server = True
-            first_request.note_call()
             self._started()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "lifespan":
-            self._has_server = self._lacks_startup = True
-            first_request.note_call()
+            self._has_server = True
+            self._starting()
             await self._lifespan(scope, receive, send)
             return
         if not self._has_server and _is_from_server(scope):
@@ -181,12 +178,6 @@ class MeasuredAsgi(_MeasuredApp):
             await self._request(scope, receive, send)
 
     async def _request(self, scope: Any, receive: Any, send: Any) -> None:
-        if self._lacks_startup:
-            self._lacks_startup = False
-            log.warning(
-                "This server is not registered, because the application's startup failed. "
-                "Fix the error in its lifespan handler."
-            )
         request = MeasuredRequest(self._meter)
 
         async def receive_measured() -> Any:
@@ -237,8 +228,9 @@ class MeasuredAsgi(_MeasuredApp):
                     "The application sent an HTTP response to a lifespan event."
                 )
             if message["type"] == "lifespan.startup.complete":
-                self._lacks_startup = False
                 self._started()
+            elif message["type"] == "lifespan.startup.failed" and self._stopping is not None:
+                await self._stopping()
             seen.append(message["type"])
             await send(message)
 
@@ -249,6 +241,8 @@ class MeasuredAsgi(_MeasuredApp):
             # like a lack of lifespan support.
             lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
             if lacks_middleware or (seen and not isinstance(error, NotImplementedError)):
+                if "lifespan.startup.complete" not in seen and self._stopping is not None:
+                    await self._stopping()
                 raise
         for step in ("lifespan.startup", "lifespan.shutdown"):
             if f"{step}.failed" in seen:

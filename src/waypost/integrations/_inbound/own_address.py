@@ -3,16 +3,24 @@
 Servers do not pass their port to the application, and a process may listen on several ports, such
 as a metrics port or that of another application. Each port is therefore probed with a request that
 names the service, and that only the wrapper of that service's application responds to.
+
+The port in ``port=`` may belong to another process, such as the proxy of Ray Serve. A response from
+that port is not enough, because a script that imports the application would receive it too. The
+probe must also have arrived in this process.
 """
 
 import socket
 import ssl
 from contextlib import ExitStack, suppress
-from typing import Any, Final, NamedTuple
+from time import monotonic
+from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
+from waypost._client.host_names import is_ip_address
+from waypost._client.own_host import routed_address
 from waypost._client.registration import EVERYWHERE
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.os_errors import failure_reason
 from waypost.integrations._inbound.own_sockets import SocketAddress, own_addresses
 
 PROBE_PATH: Final = "/.waypost-ready"
@@ -23,6 +31,29 @@ _PROBE_S: Final = 1.0
 
 Probes go to the local machine and are retried, so a short timeout is enough.
 """
+_CONNECT_S: Final = 0.2
+"""The timeout for a connection to this machine. Windows takes two seconds to report a refusal."""
+_VERIFY_S: Final = 3.0
+"""The timeout for the only probe of a registered address, which may be on another machine."""
+_UNCONFIRMED_S: Final = 3.0
+"""How long a server probes for its hook before it relies on ``port=`` alone.
+
+That is long enough for a proxy to add a route, and ends before the warning about a delay is due.
+"""
+_HEAD_BYTES_MAX: Final = 65_536
+"""The limit for the headers of a response, which may come from any program."""
+
+Evidence = Literal["imported", "loaded", "started"]
+"""What shows that this process serves the application.
+
+Any script may have "imported" it. A server has "loaded" it, but may serve another application. Only
+the server that runs it has "started" it.
+"""
+_Reply = Literal["hook", "hook over tls", "http", "other protocol", "nothing", "timeout"]
+_HOOK_REPLIES: Final = ("hook", "hook over tls")
+
+_probed: Final[set[str]] = set()
+"""The services for which a probe has arrived in this process."""
 
 
 class Listening(NamedTuple):
@@ -31,6 +62,8 @@ class Listening(NamedTuple):
     port: int
     """The bound port, or 0 for a Unix socket."""
     is_tls: bool = False
+    is_own: bool = True
+    """Whether the socket belongs to this server, and not to a proxy."""
 
     @property
     def is_private(self) -> bool:
@@ -50,97 +83,228 @@ def is_probe_for(service: str, requested: str | None) -> bool:
 
     Otherwise, the hook passes the request on, because the application may have further hooks.
     """
-    return not requested or requested == quote(service)
+    if requested == quote(service):
+        _probed.add(service)
+        return True
+    return not requested
 
 
 class AddressSearch:
-    def __init__(self, port: int | None, service: str = "") -> None:
+    def __init__(
+        self,
+        port: int | None,
+        service: str,
+        host: str | None = None,
+        evidence: Evidence = "imported",
+    ) -> None:
         """Prepare a search for the application's listening socket.
 
-        If ``port`` is given, the search uses the socket on that port without sending an HTTP probe.
-        Without ``service``, any application with a hook matches.
+        Args:
+            port: The hook's option. A socket of this process on that port needs no HTTP probe.
+            service: The service whose hook must respond.
+            host: The hook's option, which may be the only address of a proxy.
+            evidence: Decides whether a missing socket is reported, and whether ``port`` is used
+                if no probe reaches the hook.
         """
-        self._port = port
-        self._probe = (
-            f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
-            f"{PROBE_HEADER}: {quote(service)}\r\n\r\n"
-        ).encode()
-        self._foreign_addresses: set[object] = set()
+        self._port, self._service = port, service
+        self._is_server, self._has_started = evidence != "imported", evidence == "started"
+        self._hosts = [host] if host and is_ip_address(host) else []
+        self._replies: dict[SocketAddress, _Reply] = {}
+        """The latest reply of each socket of this process that has accepted a connection."""
+        self._proxy_reply: _Reply | None = None
+        self._began_s: float | None = None
 
     @property
-    def has_foreign_responses(self) -> bool:
-        """Whether a probe has been answered by something other than the hook."""
-        return bool(self._foreign_addresses)
+    def has_replies(self) -> bool:
+        """Whether a socket of this process has accepted a probe that no hook responded to."""
+        return bool(self._replies)
 
-    def __call__(self) -> Listening | None:
-        """Return the application's address, or None if the application is not serving yet.
+    def __call__(self) -> Listening | str:
+        """Return the application's address, or the reason why it has none yet.
 
-        This call blocks while it probes the listening sockets.
+        The reason is "" if the process does not appear to be a server. This call blocks while it
+        probes the listening sockets.
         """
-        # Sort the addresses so that all workers choose the same address.
-        names = sorted(own_addresses(), key=_preference)
+        try:
+            names, problem = _preferred_addresses(), ""
+        except OSError as error:
+            names = []
+            problem = f"the sockets of this process cannot be listed ({error}). Pass port=."
+        return self._find_own(names) or self._find_proxy() or problem or self._why_missing()
+
+    def _find_own(self, names: list[SocketAddress]) -> Listening | None:
         for name in names:
-            if (
-                self._port is not None
-                and name[1] in (self._port, 0)
-                and (not name[1] or _accepts(name))
-            ):
-                return Listening.at(name)
+            if name[1] == self._port:
+                with suppress(OSError), _connect(name, _CONNECT_S):  # It may only be bound so far.
+                    return Listening.at(name)
         for name in names:
-            if Listening.at(name).port and name not in self._foreign_addresses:
-                # The server may not be accepting connections yet, so the next search tries again.
-                with suppress(TimeoutError, ConnectionRefusedError):
-                    for is_tls in (False, True):
-                        head = _send(self._probe, name, is_tls)
-                        if f"\n{PROBE_HEADER}:" in head:
-                            return Listening.at(name, is_tls)
-                        # Some TLS servers respond to a plaintext request with 400.
-                        if head.startswith("http/") and head[9:12] != "400":
-                            break
-                    self._foreign_addresses.add(name)
+            # A timeout means that the server is not accepting connections yet, so probe it again.
+            if (name[1] or self._port) and self._replies.get(name, "timeout") == "timeout":
+                with suppress(OSError):
+                    if (reply := _probe(name, self._service)) in _HOOK_REPLIES:
+                        return Listening.at(name, reply == "hook over tls")
+                    self._replies[name] = reply
         return None
 
+    def _find_proxy(self) -> Listening | None:
+        """Return the address of ``port`` if the application is served without a known socket."""
+        if self._port is None:
+            return None
+        self._began_s = self._began_s or monotonic()
+        # A script must not send a stream of requests to the server that owns the port.
+        if self._has_started or self._proxy_reply is None:
+            self._proxy_reply = self._probe_proxy(self._port)
+        is_confirmed = self._proxy_reply in _HOOK_REPLIES and self._service in _probed
+        is_late = monotonic() > self._began_s + _UNCONFIRMED_S
+        if not (is_confirmed or (is_late and self._may_hide_hook())):
+            return None
+        with suppress(OSError):  # The server may have opened the port during the probe.
+            if any(port == self._port for _, port in own_addresses()):
+                return None
+        return Listening("", self._port, self._proxy_reply == "hook over tls", is_own=False)
 
-def is_listening(port: int | None = None) -> bool:
-    """Return False if this process is known to have no listening socket, or none on ``port``.
+    def _may_hide_hook(self) -> bool:
+        """Return True if the application appears to be served where no probe can reach it."""
+        if self._has_started:
+            return bool(self._replies) or self._proxy_reply not in (None, *_HOOK_REPLIES)
+        # Another HTTP application on a TCP port suggests that this one is not served at all.
+        return self._is_server and any(
+            not port or reply in ("nothing", "other protocol")
+            for (_, port), reply in self._replies.items()
+        )
 
-    Port 0 stands for a Unix socket.
-    """
-    return any(port in (None, own) for _, own in own_addresses())
+    def _probe_proxy(self, port: int) -> _Reply | None:
+        for host in filter(None, (*self._hosts, "127.0.0.1", "::1", routed_address("ipv4"))):
+            with suppress(OSError):
+                return _probe((host, port), self._service)
+        return None
+
+    def _why_missing(self) -> str:
+        ports = {
+            port
+            for (_, port), reply in self._replies.items()
+            if port and (self._is_server or reply != "other protocol")
+        }
+        if ports:
+            return (
+                f"the application does not respond to GET {PROBE_PATH} on port "
+                f"{' or '.join(map(str, sorted(ports)))}. Serve the object that the hook returns. "
+                "If the request cannot reach the hook, pass the server's port with port=."
+            )
+        if not self._is_server:
+            return ""
+        if self._port is None:
+            return (
+                "this process has no listening TCP socket. If another process accepts its "
+                "requests, pass the port of that process with port=."
+            )
+        return (
+            f"this process has no listening socket, and receives no requests from port "
+            f"{self._port}. Start the server or its proxy, or correct port=."
+        )
 
 
-def _preference(name: SocketAddress) -> tuple[object, ...]:
-    found = Listening.at(name)
-    return not found.port, found.is_private, bool(found.host), name
+def listener_on(port: int) -> Listening:
+    """Return the address of a port on which a running server claims to listen."""
+    with suppress(OSError):  # The registered address is verified in any case.
+        for name in _preferred_addresses():
+            if name[1] == port:
+                return Listening.at(name)
+    return Listening("", port)
 
 
-def _accepts(name: SocketAddress) -> bool:
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(name[0], name[0])
-    with suppress(OSError), socket.create_connection((host, name[1]), _PROBE_S):
-        return True
-    return False
-
-
-def _send(request: bytes, name: Any, is_tls: bool) -> str:
-    """Return the status line and headers of the response in lowercase, or "" if there is none."""
-    head = ""
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(name[0], name[0])
+def is_listening(port: int) -> bool:
+    """Return False if this process is known to have no socket on a port. 0 is a Unix socket."""
     try:
-        with ExitStack() as stack:
-            connection = stack.enter_context(socket.create_connection((host, name[1]), _PROBE_S))
-            if is_tls:
-                context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                # Skip certificate verification, because this probe connects to the current process.
-                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-                connection = stack.enter_context(context.wrap_socket(connection))
-            connection.sendall(request)
-            lines = stack.enter_context(connection.makefile("rb"))
-            while line := lines.readline(4_096).strip():
-                head += line.decode("latin-1").lower() + "\n"
-                if not head.startswith("http/"):  # Another protocol may never send an empty line.
-                    break
-    except (TimeoutError, ConnectionRefusedError):
-        raise
-    except OSError:
-        pass
-    return head
+        return any(port == own for _, own in own_addresses())
+    except OSError:  # The search reports this error.
+        return True
+
+
+def why_unverified(address: SocketAddress, service: str, *, is_http: bool) -> str:
+    """Return the reason to doubt that a registered address leads to this service, or ""."""
+    try:
+        with suppress(OSError):
+            # The only port of a server needs no probe, which client certificates would block.
+            names = own_addresses()
+            if {port for _, port in names} == {address[1]}:
+                is_http &= not any(host in (*EVERYWHERE, address[0]) for host, _ in names)
+        if not is_http:
+            _connect(address, _VERIFY_S).close()
+            return ""
+        if _probe(address, service, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
+            return ""
+        if _probe(address, "", _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
+            return "another service responds there"
+    except OSError as error:
+        return f"this machine cannot connect to it ({failure_reason(error)})"
+    return f"the application does not respond to GET {PROBE_PATH} there"
+
+
+def _preferred_addresses() -> list[SocketAddress]:
+    """Return the addresses of this process, sorted so that all workers choose the same one."""
+
+    def preference(name: SocketAddress) -> tuple[object, ...]:
+        found = Listening.at(name)
+        return not found.port, found.is_private, bool(found.host), name
+
+    return sorted(own_addresses(), key=preference)
+
+
+def _connect(name: SocketAddress, timeout_s: float) -> socket.socket:
+    host, port = name
+    if port:  # Windows cannot connect to a wildcard address.
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+        return socket.create_connection((host, port), timeout_s)
+    with ExitStack() as stack:
+        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(timeout_s)
+        connection.connect(host)
+        stack.pop_all()
+    return connection
+
+
+def _probe(
+    name: SocketAddress, service: str, connect_s: float = _CONNECT_S, reply_s: float = _PROBE_S
+) -> _Reply:
+    """Probe an address for a service's hook, or for any hook. Raise OSError if connecting fails."""
+    reply: _Reply = "nothing"
+    for is_tls in (False, True):
+        with _connect(name, connect_s) as connection:
+            connection.settimeout(reply_s)
+            try:
+                head = _send(connection, service, is_tls)
+            except TimeoutError:
+                return "timeout"
+            except OSError:  # A TLS server may reset the connection, and any other the handshake.
+                continue
+        if f"\n{PROBE_HEADER}:".encode() in head:
+            return "hook over tls" if is_tls else "hook"
+        if head.startswith(b"http/"):
+            reply = "http"
+            if head[9:12] != b"400":  # Some TLS servers respond to a plaintext request with 400.
+                break
+        elif head and not head.startswith(b"\x15"):  # Others send a TLS alert.
+            return "other protocol"
+    return reply
+
+
+def _send(connection: socket.socket, service: str, is_tls: bool) -> bytes:
+    """Send a probe, and return the status line and headers of the response in lowercase."""
+    if is_tls:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # Skip certificate verification, because the probe carries no secret.
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        connection = context.wrap_socket(connection)
+    with connection:
+        connection.sendall(
+            f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+            f"{PROBE_HEADER}: {quote(service)}\r\n\r\n".encode()
+        )
+        head = b""
+        # Another protocol may never send an empty line.
+        while b"http/".startswith(head[:5]) and b"\r\n\r\n" not in head:
+            if not (chunk := connection.recv(_HEAD_BYTES_MAX - len(head))):
+                break
+            head += chunk.lower()
+    return head.partition(b"\r\n\r\n")[0]

@@ -1,5 +1,6 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
 
+from functools import partial
 from typing import Any, Final
 
 from sanic import HTTPResponse
@@ -12,62 +13,74 @@ from waypost.integrations._inbound.readiness import readiness_response
 
 _ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
-"""A middleware priority that runs before the application's middleware, such as authentication."""
+"""A priority that runs before the application's listeners and middleware."""
 _LAST: Final = -_FIRST
 """A listener priority that runs after the application's listeners at startup.
 
 Sanic reverses the order at shutdown, so the drain precedes the application's cleanup.
 """
 
+_running: Final[dict[tuple[AsyncServer, int], MeasuredRequest]] = {}
 
-def hook_sanic(app: Any, server: AsyncServer) -> dict[str, Any]:
-    """Add listeners to a Sanic application, and return the methods to override.
+
+def add_listeners(app: Any, server: AsyncServer) -> None:
+    """Add listeners and middleware to a Sanic application, in a form that can be pickled."""
+    app.on_response(partial(_responding, server))
+    app.on_request(partial(_respond_to_probe, server), priority=_FIRST)
+    if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
+        app.add_route(_reject_probe, PROBE_PATH, name=_ROUTE_NAME)
+    app.register_listener(partial(_starting, server), "before_server_start", priority=_FIRST)
+    app.register_listener(partial(_started, server), "after_server_start", priority=_LAST)
+    app.register_listener(partial(_stopping, server), "before_server_stop", priority=_LAST)
+
+
+async def _starting(server: AsyncServer, app: Any) -> None:
+    if not app.asgi:
+        server.prepare(holds_signal=False)
+
+
+async def _started(server: AsyncServer, app: Any) -> None:
+    if not app.asgi:
+        server.start(holds_signal=False)
+
+
+async def _stopping(server: AsyncServer, app: Any) -> None:
+    if not app.asgi:
+        await server.stop(drain=True)  # Sanic closes its socket only after this listener.
+
+
+def _responding(server: AsyncServer, request: Any, response: Any) -> None:
+    if not response.body and (measured := _running.get((server, id(request)))) is not None:
+        measured.outcome = outcome_of_status(response.status)
+        measured.note_chunk()  # The handler may stream the body.
+
+
+def _respond_to_probe(server: AsyncServer, request: Any) -> HTTPResponse | None:
+    requested = request.headers.get(PROBE_HEADER)
+    if request.path != PROBE_PATH or not is_probe_for(server.registration.name, requested):
+        return None
+    status, headers, body = readiness_response()
+    return HTTPResponse(body, status.value, dict(headers))
+
+
+def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
+    """Return the methods to override in the class of a Sanic application.
 
     Sanic's middleware and signals cannot measure load, because they miss cancelled requests and
     the end of a stream.
     """
 
-    async def started(app: Any) -> None:
-        if not app.asgi:
-            server.start(holds_signal=False)
-
-    async def stopping(app: Any) -> None:
-        if not app.asgi:
-            await server.stop(drain=True)  # Sanic closes its socket only after this listener.
-
-    running: dict[int, MeasuredRequest] = {}
-
-    def responding(request: Any, response: Any) -> None:
-        if not response.body and (measured := running.get(id(request))) is not None:
-            measured.outcome = outcome_of_status(response.status)
-            measured.note_chunk()  # The handler may stream the body.
-
-    def respond_to_probe(request: Any) -> HTTPResponse | None:
-        requested = request.headers.get(PROBE_HEADER)
-        if request.path != PROBE_PATH or not is_probe_for(server.registration.name, requested):
-            return None
-        status, headers, body = readiness_response()
-        return HTTPResponse(body, status.value, dict(headers))
-
-    app.on_response(responding)
-    app.on_request(respond_to_probe, priority=_FIRST)
-    if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
-        app.add_route(_reject_probe, PROBE_PATH, name=_ROUTE_NAME)
-    app.register_listener(started, "after_server_start", priority=_LAST)
-    app.register_listener(stopping, "before_server_stop", priority=_LAST)
-    base = app.__class__
-
     async def handle_request(app: Any, request: Any) -> None:
         if app.asgi or request.path == PROBE_PATH:
             await base.handle_request(app, request)
             return
-        measured = running[id(request)] = MeasuredRequest(server.meter)
+        measured = _running[server, id(request)] = MeasuredRequest(server.meter)
         try:
             await base.handle_request(app, request)
             if (response := request.stream.response) is not None:
                 measured.outcome = outcome_of_status(response.status)
         finally:
-            del running[id(request)]
+            del _running[server, id(request)]
             measured.end()
 
     # app.run() pickles the class of 'serve' for the workers, so that class must be importable.

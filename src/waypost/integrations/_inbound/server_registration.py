@@ -27,23 +27,25 @@ from waypost._client.arguments import (
 )
 from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
+from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.options import ConnectOptions
-from waypost._client.os_threads import Flag, refuse_eventlet, start_thread
-from waypost._client.registration import Registration, refusal_of, request_of
+from waypost._client.os_threads import Flag, refuse_eventlet, run_in_thread, start_thread
+from waypost._client.registration import Registration, RegistrationRequest, refusal_of, request_of
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.own_address import Listening, is_listening
+from waypost.integrations._inbound.own_address import Listening, why_unverified
 from waypost.integrations._inbound.own_sockets import has_unaccepted_connections
 from waypost.integrations._inbound.readiness import Readiness, required
+from waypost.integrations._inbound.startup import DelayWarning
 from waypost.integrations._inbound.workers import (
     SharedInstance,
     SoleWorker,
-    SupervisedWorker,
     join_workers,
+    supervisor_id,
 )
 from waypost.integrations._options import HookOptions, check_options
 from waypost.model import HEALTHS, Instance, LoadReport, validate_service
@@ -81,10 +83,9 @@ FINISH_S: Final = 20.0
 Together with the drain, this fits into the 30 seconds that Kubernetes allows by default.
 """
 SEARCH_S: Final = 30.0
-"""How long to search for the server's port before logging a warning.
-
-The delay avoids false warnings for applications that start slowly.
-"""
+"""How long to search for the server's port at the full rate. Few applications start more slowly."""
+SLOW_LOOK_S: Final = 1.0
+"""The interval of a search that may never end, as in a script that imports the application."""
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
 """The services that the gunicorn master registers. The ASGI and WSGI hooks skip these services."""
@@ -93,7 +94,9 @@ registered_by_master: Final[set[str]] = set()
 class ServerRegistration:
     """Manages a server's registration from one of its processes, on a background thread."""
 
-    def __init__(self, name: str, meter: LoadMeter | None, options: HookOptions) -> None:
+    def __init__(
+        self, name: str, meter: LoadMeter | None, options: HookOptions, *, is_http: bool = True
+    ) -> None:
         refuse_eventlet()
         self.name, self._service = name, validate_service(name)
         check_options(options, HookOptions.__annotations__)
@@ -116,13 +119,14 @@ class ServerRegistration:
         validate_meta(details.get("meta"))
         validate_checks(details.get("checks"))
         consumer_name.served.append(self._service)
-        self._meter, self._address = meter, registry
+        self._meter, self._address, self._is_http = meter, registry, is_http
         self._drain_s, self._linger_s = drain, linger
         self._has_ended: Flag | None = None
         self._pid = 0
         self._stopping = Flag()
         self._drains = False
         self._registration: Registration | None = None
+        self._request: RegistrationRequest | None = None
         self._instance_id = ""
         self._readiness = Readiness()
         self._is_announced = False
@@ -136,43 +140,55 @@ class ServerRegistration:
         self._is_searching = self._is_blocked = False
 
     @property
+    def host(self) -> str | None:
+        """The host that the user has chosen, if any."""
+        return self.details.get("host") or os.environ.get(HOST_VARIABLE)
+
+    @property
     def is_running(self) -> bool:
         return self._pid == os.getpid() and not (self._has_ended and self._has_ended.is_set)
 
     def start(
         self,
-        find: Callable[[], Listening | None] | None = None,
+        find: Callable[[], Listening | str],
         *,
         program: asyncio.AbstractEventLoop | None = None,
         is_worker: bool = False,
     ) -> None:
         """Start the background thread that registers the server.
 
-        The thread polls ``find`` until it returns the server's address. If ``find`` is None, the
-        thread registers the server immediately. ``program`` is the server's event loop. The process
-        cannot serve while that loop is blocked, and the registration ends when it is closed.
+        The thread polls ``find`` until it returns the server's address instead of the reason for
+        the delay. ``program`` is the server's event loop. The process cannot serve while that loop
+        is blocked, and the registration ends when it is closed.
         """
         options = self._options()
         if options is None or self.is_running:
             return
 
         def run() -> None:
-            found = Listening("", 0) if find is None else self._search(find)
-            if found is None:
+            if (found := self._search(find)) is None:
+                return
+            if options.static is not None:
+                log.warning(
+                    "%s is not registered, because the registry's address is a static list. To "
+                    "register it, set $WAYPOST to the address of a registry.",
+                    self.name,
+                )
                 return
             try:
                 registry = Registry(open_core(options))
             except Invalid as error:  # Eventlet has patched the process in the meantime.
                 self._refused(error)
                 return
-            workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
+            workers = self._join_workers(found, options) if is_worker else SoleWorker()
             self._live(registry, found, workers, program)
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()
-        required.add(self._readiness)
+        if options.static is None:
+            required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
-        self._is_searching, self._why_critical = find is not None, ""
+        self._is_searching, self._why_critical = True, ""
         self._drains = self._is_blocked = False
         self._has_ended = start_thread(run, f"waypost {self.name}", keeps_hub=True)
         self._pid = os.getpid()
@@ -196,40 +212,37 @@ class ServerRegistration:
         This is used by workers whose instance is registered by another process.
         """
         self._instance_id = self.details["id"]
-        if (options := self._options()) is not None:
+        if (options := self._options()) is not None and options.static is None:
             registry = Registry(open_core(options))
             client_loop_of(registry).submit(registry.report_load(self._measure))
 
     def _options(self) -> ConnectOptions | None:
-        """Return the options for connecting to the registry.
-
-        Return None if the registry address is invalid, or if it is a ``static:`` list of instances.
-        """
+        """Return the options for connecting to the registry, or None if its address is invalid."""
         try:
-            options = connect_options(self._address)
+            return connect_options(self._address)
         except Invalid as error:
             self._refused(error)
             return None
-        return options if options.static is None else None
 
     def _measure(self) -> LoadReport | None:
         return self._meter.take(self._service, self._instance_id) if self._meter else None
 
-    def _search(self, find: Callable[[], Listening | None]) -> Listening | None:
-        warns_s, pause_s = monotonic() + SEARCH_S, LOOK_S
-        while not self._stopping.wait(pause_s):
-            if (found := find()) is not None:
+    def _search(self, find: Callable[[], Listening | str]) -> Listening | None:
+        began_s, warning = monotonic(), DelayWarning(self.name)
+        while not self._stopping.wait(pause_after(began_s)):
+            if isinstance(found := find(), Listening):
                 self._is_searching = False
                 return None if self._stopping.is_set else found
-            if pause_s == LOOK_S and monotonic() > warns_s:
-                pause_s = 1.0
-                if is_listening():  # A script that only imports the application is no server.
-                    log.warning(
-                        "%s is not registered yet, because the application does not respond on any "
-                        "port of this process. If it is already serving, pass its port with port=.",
-                        self.name,
-                    )
+            warning.note(found)
         return None
+
+    def _join_workers(self, found: Listening, options: ConnectOptions) -> SoleWorker:
+        details = self._completed(found)
+        address = options.addresses, details["host"], details["port"], details.get("id")
+        return join_workers(self._service, address, is_proxied=self._is_proxied(found))
+
+    def _is_proxied(self, found: Listening) -> bool:
+        return not found.is_own or self.details.get("port", found.port) != found.port
 
     def _live(
         self,
@@ -279,7 +292,9 @@ class ServerRegistration:
                 # SIGTERM arrived before the hook could intercept it.
                 self._stopping.set()
                 return
-            request = request_of(registry.register(self.name, **self._completed(found)))
+            request = self._request = request_of(
+                registry.register(self.name, **self._completed(found))
+            )
             if (before := workers.read()) is not None:
                 request.go_on_from(before.id, before.incarnation)
             # A takeover from another worker is not a new registration.
@@ -291,8 +306,10 @@ class ServerRegistration:
             if (refusal := refusal_of(self._registration)) is not None:
                 self._refused(refusal)
             elif self._registration.state == "registered":
-                self._announce(instance)
-            own = SharedInstance(instance.id, instance.incarnation, os.getpid(), bool(refusal))
+                self._announce(registry, instance)
+            own = SharedInstance(
+                instance.id, instance.incarnation, os.getpid(), bool(refusal), supervisor_id()
+            )
             if shared != own:
                 workers.note(shared := own)
         self._instance_id = "" if shared is None else shared.id
@@ -305,12 +322,39 @@ class ServerRegistration:
         self._readiness.verdict, self._is_announced = "refused", False
         required.add(self._readiness)
 
-    def _announce(self, instance: Instance) -> None:
+    def _announce(self, registry: Registry, instance: Instance) -> None:
         if self._is_announced:
             return
         self._is_announced = True
         address = join_host_port(instance.host, instance.port)
         _log_visibly(f"Waypost registered {instance.service}/{instance.id} at {address}.")
+        if instance.port != PLACEHOLDER_PORT:
+            client_loop_of(registry).submit(self._verify(instance))
+
+    async def _verify(self, instance: Instance) -> None:
+        """Warn if the registered address does not lead to this service.
+
+        The instance stays registered, because a port mapping may only work from other machines. The
+        registry's own test is not enough, because it only connects, and may not be allowed to.
+        """
+
+        def verify() -> None:
+            address = instance.host, instance.port
+            # Without these options, the address is that of the server's own socket.
+            needs_probe = self._is_http and bool(self.host or "port" in self.details)
+            why = why_unverified(address, self.name, is_http=needs_probe)
+            if why and not self._stopping.is_set:
+                log.warning(
+                    "%s is registered at %s, but %s. Unless consumers do reach the server at that "
+                    "address, correct host= and port=, or the address that the server listens on.",
+                    self.name,
+                    join_host_port(*address),
+                    why,
+                )
+
+        assert self._request is not None
+        if not await self._request.has_failed_test():
+            await run_in_thread(verify, "waypost verify")
 
     def _report_health(self, registry: Registry, workers: SoleWorker) -> None:
         why = "the provider's event loop is blocked" if self._is_blocked else self.why_unable()
@@ -324,7 +368,9 @@ class ServerRegistration:
             client_loop_of(registry).soon(lambda: core_of(registry).session.set_unable(why))
 
     def _completed(self, found: Listening) -> dict[str, Any]:
-        host = os.environ.get(HOST_VARIABLE) or found.host or None
+        # A server on the loopback address says nothing about the address of its proxy.
+        is_hidden = found.is_private and self._is_proxied(found)
+        host = self.host or (None if is_hidden else found.host or None)
         details: dict[str, Any] = {
             "host": host,
             "port": found.port,
@@ -354,7 +400,10 @@ class ServerRegistration:
         # The server may only be restarting this worker, as gunicorn does after max_requests. Keep
         # the instance registered for the replacement worker.
         if not self._drains:
-            return isinstance(workers, SupervisedWorker)
+            if workers.is_shared and supervisor_id() is not None:
+                return True
+            workers.note(None)
+            return False
         # The worker that holds the registration drains the instance. The other workers wait here
         # until it has finished.
         longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
@@ -377,6 +426,11 @@ class ServerRegistration:
             log.warning(
                 "Could not drain %s. %s", self.name, str(error) or "The registry did not respond."
             )
+
+
+def pause_after(began_s: float) -> float:
+    """Return the time until the next step of a search that began at ``began_s``."""
+    return LOOK_S if monotonic() < began_s + SEARCH_S else SLOW_LOOK_S
 
 
 def _log_visibly(line: str) -> None:

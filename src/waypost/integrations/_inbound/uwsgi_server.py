@@ -31,6 +31,7 @@ _GRACE_S: Final = 10.0
 
 uWSGI replaces workers only after they have exited, and may pause for seconds before it does.
 """
+_LOADING: Final = "uWSGI is still loading the application. Find the code that blocks the import."
 
 _registrations: list[ServerRegistration] = []
 """The registrations of this process. An application may be registered under several names."""
@@ -54,7 +55,7 @@ def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | Non
             _signals.listen()
         _registrations.append(registration)
         registration.on_look = _signals.hold
-        registration.start(lambda: search() if _signals.hold() else None, is_worker=True)
+        registration.start(lambda: search() if _signals.hold() else _LOADING, is_worker=True)
         atexit.register(registration.stop, drain=False)
 
     if uwsgi.worker_id() == 0:
@@ -114,7 +115,7 @@ def _hangup_means_reload(uwsgi: Any) -> bool:
     return bool(uwsgi.masterpid()) and not may_stop
 
 
-def _address_search(uwsgi: Any, port: int | None, service: str) -> Callable[[], Listening | None]:
+def _address_search(uwsgi: Any, port: int | None, service: str) -> Callable[[], Listening | str]:
     """Return a function that finds the address of the server, or of the proxy in front of it."""
     for option in _HTTP_ROUTERS:
         for value in _values(uwsgi, option):
@@ -126,7 +127,7 @@ def _address_search(uwsgi: Any, port: int | None, service: str) -> Callable[[], 
                 found = Listening.at((host.strip("[]"), int(number)), option == "https")
                 return lambda: found
     if port is None or _values(uwsgi, *_HTTP_SOCKETS):
-        return AddressSearch(port, service)
+        return AddressSearch(port, service, evidence="loaded")
     return lambda: Listening("", port)
 
 

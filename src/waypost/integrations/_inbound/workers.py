@@ -1,5 +1,7 @@
 """Lets the workers of a server share one instance, coordinated through file locks.
 
+Processes that are served through the same port of a proxy count as workers of one server.
+
 Every serving worker holds a shared lock. One worker, the *registrar*, also holds an exclusive lock,
 keeps the instance registered, and records it in the file. If the registrar dies, the kernel
 releases its locks, and another worker takes over the same instance.
@@ -13,25 +15,25 @@ import hashlib
 import logging
 import multiprocessing
 import os
+import socket
 import sys
 import tempfile
 from contextlib import suppress
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from waypost._client.forks import running_uwsgi
+from waypost.integrations._inbound.byte_locks import ByteLock
 
 log = logging.getLogger("waypost.integrations")
 
-_SERVING, _REGISTRAR, _ABLE = 0, 1, 2
-"""The file offsets of the bytes that are used for byte-range locks."""
 _NOTE_BYTES: Final = 256
 """The fixed size of the instance record in the lock file.
 
-The size is enough for the longest instance id, an incarnation number and a process id.
+The size is enough for the longest instance id, an incarnation number and two process ids.
+The bytes that are locked follow the record.
 """
 
 
@@ -41,11 +43,14 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     registrar: int
     """The process id of the worker that keeps the instance registered."""
     is_refused: bool = False
+    supervisor: int | None = None
+    """The ``supervisor_id`` of the registrar."""
 
 
 class SoleWorker:
     """A process that does not share its instance with other workers."""
 
+    is_shared = False
     instance: SharedInstance | None = None
 
     def read(self) -> SharedInstance | None:
@@ -75,75 +80,93 @@ class SoleWorker:
         return
 
 
-class SupervisedWorker(SoleWorker):
-    """One of several worker processes that a server starts and replaces."""
+class SharingWorker(SoleWorker):
+    """One of several processes that serve the same address."""
+
+    is_shared = True
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-        status = os.fstat(self._file)
-        if status.st_uid != os.geteuid() or status.st_nlink > 1:
-            self.close()
-            raise PermissionError(
-                errno.EACCES, "The file belongs to another user or has hard links", str(path)
-            )
-        self._share(_SERVING)
-        self._share(_ABLE)
+        while not self._join():
+            self._close_file()
+
+    def _join(self) -> bool:
+        """Open and lock the file. Return False if its last user has deleted it in the meantime."""
+        self._file = _open_private(self._path)
+        self._serving, self._registrar, self._able = (
+            ByteLock(self._file, _NOTE_BYTES + index) for index in range(3)
+        )
+        # Only a supervisor replaces workers. Any other record is that of a server that was killed.
+        before = self.read() if self._serving.try_exclusive() else None
+        if before and (before.supervisor is None or before.supervisor != supervisor_id()):
+            self.note(None)
+        self._serving.share()
+        self._able.share()
+        return os.fstat(self._file).st_nlink > 0
 
     def read(self) -> SharedInstance | None:
+        os.lseek(self._file, 0, os.SEEK_SET)
         with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(os.pread(self._file, _NOTE_BYTES, 0), type=SharedInstance)
+            return msgspec.json.decode(os.read(self._file, _NOTE_BYTES), type=SharedInstance)
         return None
 
     def note(self, instance: SharedInstance | None) -> None:
-        os.pwrite(self._file, msgspec.json.encode(instance).ljust(_NOTE_BYTES), 0)
+        os.lseek(self._file, 0, os.SEEK_SET)
+        os.write(self._file, msgspec.json.encode(instance).ljust(_NOTE_BYTES))
 
     def become_registrar(self) -> bool:
-        return self._lock(_REGISTRAR)
+        return self._registrar.try_exclusive()
 
     def others_serve(self) -> bool:
-        return self._others_hold(_SERVING)
+        return _others_hold(self._serving)
 
     def set_able(self, is_able: bool) -> None:
-        (self._share if is_able else self._unlock)(_ABLE)
+        (self._able.share if is_able else self._able.release)()
 
     def others_are_able(self) -> bool:
-        return self._others_hold(_ABLE)
+        return _others_hold(self._able)
 
     def resign(self) -> None:
-        self._unlock(_REGISTRAR)
+        self._registrar.release()
 
     def close(self) -> None:
-        with suppress(OSError):
-            is_last = self._lock(_SERVING) and self.read() is None
-            if is_last and os.fstat(self._file).st_nlink == 1:
+        is_last = self._serving.try_exclusive() and self.read() is None
+        if sys.platform == "win32":  # Windows deletes a file only if no process has it open.
+            self._close_file()
+            self._delete(is_last)
+        else:
+            self._delete(is_last and os.fstat(self._file).st_nlink == 1)
+            self._close_file()
+
+    def _delete(self, is_unused: bool) -> None:
+        if is_unused:
+            with suppress(OSError):  # The next server reuses a file that remains.
                 self._path.unlink()
+
+    def _close_file(self) -> None:
+        for lock in (self._serving, self._registrar, self._able):
+            lock.release()  # Windows releases the locks of a closed file only after a delay.
         os.close(self._file)
 
-    def _others_hold(self, byte: int) -> bool:
-        """Release this worker's lock on a byte, and return True if another worker has one."""
-        is_alone = self._lock(byte)
-        self._unlock(byte)
-        return not is_alone
 
-    def _share(self, byte: int) -> None:
-        import fcntl  # Import fcntl lazily, because it does not exist on Windows.
+def _others_hold(lock: ByteLock) -> bool:
+    """Release this worker's lock on a byte, and return True if another worker has one."""
+    is_alone = lock.try_exclusive()
+    lock.release()
+    return not is_alone
 
-        fcntl.lockf(self._file, fcntl.LOCK_SH, 1, byte)
 
-    def _unlock(self, byte: int) -> None:
-        import fcntl
-
-        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, byte)
-
-    def _lock(self, byte: int) -> bool:
-        import fcntl
-
-        try:
-            fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-        except (BlockingIOError, PermissionError):
-            return False
-        return True
+def _open_private(path: Path) -> int:
+    if sys.platform == "win32":  # Each user has a separate temporary directory.
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_BINARY)
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    status = os.fstat(file)
+    if status.st_uid != os.geteuid() or status.st_nlink > 1:
+        os.close(file)
+        raise PermissionError(
+            errno.EACCES, "The file belongs to another user or has hard links", str(path)
+        )
+    return file
 
 
 def supervisor_id() -> int | None:
@@ -155,23 +178,23 @@ def supervisor_id() -> int | None:
     return os.getppid() if "gunicorn.arbiter" in sys.modules else None
 
 
-def join_workers(service: str, port: int) -> SoleWorker:
+def join_workers(service: str, address: object, *, is_proxied: bool) -> SoleWorker:
     """Return an object that coordinates this process with the server's other workers.
 
-    Workers share one instance if they have the same server, service and port.
+    Workers share one instance if they have the same server, service and address. If the address is
+    that of a proxy, they need not have the same server.
     """
-    if (supervisor := supervisor_id()) is None:
+    supervisor = None if is_proxied else supervisor_id()
+    if supervisor is None and not is_proxied:
         return SoleWorker()
-    if find_spec("fcntl") is None:  # Windows lacks fcntl, so workers register separately.
-        return SoleWorker()
-    server = os.uname().nodename, os.geteuid(), supervisor, service, port
+    user = None if sys.platform == "win32" else os.geteuid()
+    server = socket.gethostname(), user, supervisor, service, address
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
     try:
         # Prefer /dev/shm, which is writable even if a container's root file system is read-only.
         memory = "/dev/shm"
-        return SupervisedWorker(
-            Path(memory if os.access(memory, os.W_OK) else tempfile.gettempdir(), name)
-        )
+        has_memory = sys.platform == "linux" and os.access(memory, os.W_OK)
+        return SharingWorker(Path(memory if has_memory else tempfile.gettempdir(), name))
     except OSError as error:
         log.warning(
             "Each worker of %s will register separately, because the shared lock file is "

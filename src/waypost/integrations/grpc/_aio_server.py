@@ -3,11 +3,13 @@
 import asyncio
 import inspect
 import signal
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Unpack
 
 import grpc
 
+from waypost._client import signals
+from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._call_meter import CallMeter
@@ -41,22 +43,25 @@ async def serve(
         TypeError: An option is unknown.
     """
     meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    registration = ServerRegistration(name, meter, {**options, "port": port})
+    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
-    handled: list[int] = []
+    handlers = ExitStack()
     with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stopping.set)
-            handled.append(number)
+        for number in signals.STOP:
+            try:
+                loop.add_signal_handler(number, stopping.set)
+                handlers.callback(loop.remove_signal_handler, number)
+            except NotImplementedError:  # The event loops of Windows have no signal handlers.
+                previous = signal.signal(number, lambda *_: loop.call_soon_threadsafe(stopping.set))
+                handlers.callback(signal.signal, number, previous)
     ended = asyncio.ensure_future(server.wait_for_termination())
     ended.add_done_callback(lambda _: stopping.set())
     try:
-        registration.start(program=loop)
+        registration.start(lambda: listener_on(port), program=loop)
         await stopping.wait()
     finally:
-        for each in handled:
-            loop.remove_signal_handler(each)
+        handlers.close()
         await asyncio.to_thread(registration.stop, drain=not ended.done())
         await server.stop(stop_grace)
         await ended

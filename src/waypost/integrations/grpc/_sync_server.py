@@ -8,6 +8,8 @@ from typing import Any, Unpack
 
 import grpc
 
+from waypost._client import signals
+from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._call_meter import CallMeter
@@ -43,17 +45,17 @@ def serve(
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
     meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    registration = ServerRegistration(name, meter, {**options, "port": port})
+    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     received: list[int] = []
     is_serving = True
     server.start()
     try:
         with ExitStack() as handlers:
             with suppress(ValueError):  # Only the main thread can handle signals.
-                for number in (signal.SIGTERM, signal.SIGINT):
+                for number in signals.STOP:
                     previous = signal.signal(number, lambda number, _: received.append(number))
                     handlers.callback(signal.signal, number, previous)
-            registration.start()
+            registration.start(lambda: listener_on(port))
             while is_serving and not received:
                 is_serving = server.wait_for_termination(LOOK_S)  # True means that it timed out.
     finally:

@@ -1,0 +1,82 @@
+"""Shared and exclusive locks on single bytes of a file, which end when their process does.
+
+Windows differs from POSIX: its locks nest instead of replacing each other, and they block reads and
+writes. This module therefore releases a lock before it takes another one on the same byte. Lock
+only bytes that hold no data.
+"""
+
+import ctypes
+import sys
+from typing import Final
+
+if sys.platform == "win32":
+    import msvcrt
+    from ctypes import wintypes
+
+    _FAIL_IMMEDIATELY: Final = 1
+    _EXCLUSIVE: Final = 2
+    _LOCK_VIOLATION: Final = 33
+    _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
+
+    class _Overlapped(ctypes.Structure):
+        _fields_ = (
+            ("internal", ctypes.c_void_p * 2),
+            ("offset", ctypes.c_uint64),
+            ("event", wintypes.HANDLE),
+        )
+
+    def _call(function: str, file: int, byte: int, *flags: int) -> bool:
+        handle, place = wintypes.HANDLE(msvcrt.get_osfhandle(file)), _Overlapped(offset=byte)
+        if getattr(_kernel, function)(handle, *flags, 0, 1, 0, ctypes.byref(place)):
+            return True
+        if (number := ctypes.get_last_error()) != _LOCK_VIOLATION:
+            raise ctypes.WinError(number)
+        return False
+
+    def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
+        return _call("LockFileEx", file, byte, is_exclusive * (_EXCLUSIVE | _FAIL_IMMEDIATELY))
+
+    def _unlock(file: int, byte: int) -> None:
+        _call("UnlockFileEx", file, byte)
+
+else:
+    import fcntl
+
+    def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
+        try:
+            kind = fcntl.LOCK_EX | fcntl.LOCK_NB if is_exclusive else fcntl.LOCK_SH
+            fcntl.lockf(file, kind, 1, byte)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+    def _unlock(file: int, byte: int) -> None:
+        fcntl.lockf(file, fcntl.LOCK_UN, 1, byte)
+
+
+class ByteLock:
+    def __init__(self, file: int, byte: int) -> None:
+        self._file, self._byte = file, byte
+        self._is_exclusive: bool | None = None
+        """The kind of lock that this process holds, or None if it holds none."""
+
+    def share(self) -> None:
+        """Take a shared lock. Block while another process holds an exclusive one."""
+        self._take(is_exclusive=False)
+
+    def try_exclusive(self) -> bool:
+        """Take an exclusive lock if possible. After a failure, this process holds no lock."""
+        return self._take(is_exclusive=True)
+
+    def release(self) -> None:
+        if self._is_exclusive is not None:
+            _unlock(self._file, self._byte)
+            self._is_exclusive = None
+
+    def _take(self, *, is_exclusive: bool) -> bool:
+        if self._is_exclusive != is_exclusive:
+            self.release()
+            if not _lock(self._file, self._byte, is_exclusive):
+                return False
+            self._is_exclusive = is_exclusive
+        return True
