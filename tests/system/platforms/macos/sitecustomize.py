@@ -39,6 +39,9 @@ def report_darwin() -> None:
     """
 
     class System(types.ModuleType):
+        def __new__(cls, *args):
+            return types.ModuleType(*args)  # importlib creates every module with type(sys).
+
         @property
         def platform(self) -> str:
             return "darwin" if is_waypost(sys._getframe(1)) else "linux"
