@@ -151,10 +151,12 @@ class _ShortNames:
         try:
             sys.modules[placeholder.__name__] = import_module(f"waypost.integrations.{name}")
         except ModuleNotFoundError as error:
-            if (error.name or "").startswith("waypost."):
-                raise
-            from waypost._client.extras import missing_integration
+            from waypost._client.extras import missing_integration, not_bundled
 
+            if (missing := error.name or "").startswith("waypost."):
+                if getattr(sys, "frozen", False):
+                    raise ModuleNotFoundError(not_bundled(missing), name=missing) from error
+                raise
             raise missing_integration(name, error) from error
 
 

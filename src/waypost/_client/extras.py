@@ -1,5 +1,6 @@
 """Checks for the optional dependencies of the server and the integrations."""
 
+import sys
 from importlib.util import find_spec
 from typing import Final
 
@@ -11,6 +12,8 @@ _SERVER_MODULES: Final = ("httptools", "jwt", "zstandard")
 
 def server_problem() -> str:
     """Return an error message if the server cannot run in this environment, or "" if it can."""
+    if getattr(sys, "frozen", False) and find_spec("waypost._server") is None:
+        return not_bundled("waypost._server")
     if not all(map(find_spec, _SERVER_MODULES)):
         # Suggest a local path. Waypost is not published on PyPI, so installing it by name could
         # install an unrelated package.
@@ -25,6 +28,11 @@ def require_server() -> None:
     """Raise ``Rejected`` if the server cannot run here. Call this before importing the server."""
     if problem := server_problem():
         raise Rejected(problem)
+
+
+def not_bundled(module: str) -> str:
+    """Return the error message for a module that PyInstaller's hooks did not know to be needed."""
+    return f"This bundle lacks {module}. Run PyInstaller again with --hidden-import {module}."
 
 
 def missing_integration(name: str, error: ModuleNotFoundError) -> ModuleNotFoundError:

@@ -9,6 +9,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -46,3 +47,13 @@ def from_conda(program: str, package: str) -> str:
         subprocess.run(command, check=True)
 
     return str(cached([package], install) / "env/bin" / program)
+
+
+def from_pypi(*requirements: str) -> Path:
+    """Return a directory for ``$PYTHONPATH`` that contains these packages, and their ``bin``."""
+
+    def install(place: Path) -> None:
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-warn-conflicts"]
+        subprocess.run([*pip, "--target", place, *requirements], check=True)
+
+    return cached([sys.executable, *requirements], install)
