@@ -26,7 +26,13 @@ Call = Callable[..., Awaitable[Response]]
 
 @asynccontextmanager
 async def caller(
-    name: str, balancer: Any = None, *, ca: str = "", timeout: float = 20, is_plain: bool = False
+    name: str,
+    balancer: Any = None,
+    *,
+    ca: str = "",
+    timeout: float = 20,
+    is_plain: bool = False,
+    trust_env: bool = True,
 ) -> AsyncIterator[Call]:
     """Open a client with Waypost's adapter, or without it if ``is_plain`` is set."""
     library = import_module(name.split(maxsplit=1)[0])
@@ -41,7 +47,7 @@ async def caller(
         client = library.ClientSession(
             middlewares=[adapter.balanced(balancer)],
             timeout=library.ClientTimeout(timeout),
-            trust_env=True,
+            trust_env=trust_env,
         )
     elif name == "requests":
         client = library.Session()

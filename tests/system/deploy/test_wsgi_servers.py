@@ -12,8 +12,10 @@ from types import SimpleNamespace
 import pytest
 from benchmarks.servers import free_ports
 
+import waypost
 from tests.integrations.callers import caller
 from tests.integrations.replicas import until
+from tests.system.deploy import posts
 from tests.system.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet, fleet
 from waypost.integrations._inbound import gunicorn_workers
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
@@ -198,6 +200,21 @@ async def test_uwsgi_configuration_that_cannot_work_is_refused(options: str, fix
     async with empty_fleet(f"uwsgi --module wsgi:app {options}", 1) as there:
         assert await run_to_end(there) == 1
         assert fix in there.log
+
+
+async def test_documented_uwsgi_command_loses_no_post() -> None:
+    """uWSGI 2.0.31 omits ``Connection: close``. See findings/uwsgi-closes-without-notice.sh."""
+    async with fleet(COMMANDS["uWSGI"], 1) as servers:
+        balancer = waypost.Balancer(servers.address)
+        for load in posts.LOADS[:2]:
+            assert not await posts.losses("aiohttp", "orders", balancer, load, 100)
+        assert "Connection: close" not in servers.log
+
+
+async def test_uwsgi_without_connection_close_warns_once() -> None:
+    command = "uwsgi --module wsgi:app --http-socket 127.0.0.1:8000 --master --processes 2"
+    async with fleet(command, 1) as servers:
+        assert servers.log.count("Add --add-header 'Connection: close'.") == 1
 
 
 async def test_script_that_imports_the_application_is_silent() -> None:

@@ -9,6 +9,7 @@ wakeup descriptor, drains the instance on another thread, and then stops gracefu
 """
 
 import atexit
+import logging
 import os
 import signal
 from collections.abc import Callable
@@ -19,6 +20,8 @@ from waypost._client.os_threads import OsLock, start_thread, unpatched
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration, stop_all
 from waypost.integrations._inbound.stop_signal import c_handler, set_c_handler
+
+log = logging.getLogger("waypost.integrations")
 
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
 """The options with which the workers accept HTTP connections themselves."""
@@ -45,6 +48,11 @@ def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | Non
             any other exception, uWSGI would keep running and respond to each request with 500.
     """
     _check_configuration(uwsgi, port)
+    if _closes_without_notice(uwsgi) and uwsgi.worker_id() <= 1:  # Warn in only one process.
+        log.warning(
+            "uWSGI closes each connection without announcing it, so clients that reuse connections "
+            "lose requests. Add --add-header 'Connection: close'."
+        )
     search = _address_search(uwsgi, port, registration.name)
     registration.details.setdefault("grace", _GRACE_S)
 
@@ -103,6 +111,14 @@ def _check_configuration(uwsgi: Any, port: int | None) -> None:
         raise SystemExit(
             "Waypost cannot receive signals in a subinterpreter of uWSGI. Add --single-interpreter."
         ) from None
+
+
+def _closes_without_notice(uwsgi: Any) -> bool:
+    """Return True if uWSGI ends its HTTP/1.1 connections after one response, without the header."""
+    headers = [header.lower().replace(" ", "") for header in _values(uwsgi, "add-header")]
+    routers = () if _values(uwsgi, "http-keepalive") else _HTTP_ROUTERS
+    closes = _values(uwsgi, "http-socket", "https-socket", *routers)
+    return bool(closes) and "connection:close" not in headers
 
 
 def _hangup_means_reload(uwsgi: Any) -> bool:
