@@ -65,6 +65,7 @@ class Consumer:
             random=Random(seed).random,
             clock_ns=lambda: self.now_ns,
             timeout_s=1,
+            pauses=Nobody(),
         )
 
     def call(self, count: int, *, pause_ms: float = 30) -> Counter[str]:

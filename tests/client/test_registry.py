@@ -175,7 +175,7 @@ async def test_calls_are_counted_and_released_whatever_becomes_of_them(address: 
         view = registry.service("r9")
 
         async with view.call() as instance:
-            (endpoint,) = view._pool.endpoints
+            (endpoint,) = view._live.pool.endpoints
             assert instance.port == 1
             assert endpoint.in_flight == 1
         assert (endpoint.in_flight, endpoint.sampled_at_ns is not None) == (0, True)

@@ -146,7 +146,7 @@ async def test_a_key_leads_to_the_same_instance_in_every_client(
 
         home = service.pick(key="a").id
         faults.append("500")
-        assert await send({"x-user": "a"}) == [home, service._pool.pick_except([home], "a").id]
+        assert await send({"x-user": "a"}) == [home, service._live.pool.pick_except([home], "a").id]
 
 
 @pytest.mark.parametrize("name", BALANCED)

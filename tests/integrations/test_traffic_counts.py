@@ -22,6 +22,7 @@ class Counted:
     """Takes the place of the reporter, which a client without a registry does not have."""
 
     is_scheduled = True
+    run = -1  # No call is a first call.
 
     def __init__(self, service: Any) -> None:
         self.attempts = Counter[tuple[str, str, str, bool, bool, int]]()

@@ -184,7 +184,7 @@ class BlockingService(_Living[LiveService]):
         service = self._wrapped()
         if not service.is_ready:
             client_loop_of(service).wait(service.ready())
-        return service
+        return service.current()
 
 
 def live_service_of(service: BlockingService) -> LiveService:

@@ -16,6 +16,7 @@ sent first and in one batch. ``disconnected`` runs when the connection is lost.
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
@@ -203,6 +204,11 @@ class Channel:
         """Cap the delay between reconnection attempts at ``within_ms``."""
         self._failover.hurry(within_ms)
 
+    def forget_failures(self) -> None:
+        """Try all addresses again without delay, because the process was paused."""
+        self._failover.forget_failures()
+        self._notify_waiters()
+
     async def close(self) -> None:
         """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
@@ -229,8 +235,10 @@ class Channel:
         if not self._is_static:
             self._prefetch_names()
         while not self._is_static:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._failover.next().wait_ms / 1000):
+                    await self._changed.wait()  # Only ``forget_failures`` ends the wait early.
             attempt = self._failover.next()
-            await asyncio.sleep(attempt.wait_ms / 1000)
             try:
                 timeout_s = self._connect_timeout_s * attempt.patience
                 connection = await open_connection(attempt.address, timeout_s, self.identity)

@@ -139,6 +139,7 @@ class Connection(asyncio.Protocol):
         self.on_written: OnWritten = _nobodys
         self.on_going: Callable[[], None] = _nothing
         self.on_silent: Callable[[], None] = _nothing
+        self.on_data: Callable[[], None] = _nothing
         self.is_going_away = False
         self.redirect_address = ""
         """The address of a less loaded node, if this node recommended one."""
@@ -287,6 +288,7 @@ class Connection(asyncio.Protocol):
         """Process every complete frame."""
         self.last_contact_at = self._silent_since = self._loop.time()
         self._expects_data = False
+        self.on_data()
         try:
             for frame in self._reader.feed(data):
                 self._take(*frame)

@@ -18,6 +18,7 @@ from waypost._client.connection import Connection
 from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.options import ConnectOptions
+from waypost._client.pauses import PauseDetector
 from waypost._client.registration import Registration
 from waypost._client.request_sender import RequestSender
 from waypost._client.rng import random
@@ -75,6 +76,7 @@ class ClientCore:
         self.requests = RequestSender(self.channel, options.timeout_s)
         self.writes = WriteSender(self.channel)
         self.views = LiveViews(self.channel, self.cache)
+        self.pauses = PauseDetector(self.channel, self.views, options.timeout_s)
         self.session = ClientSession(
             self.channel,
             self.writes,
@@ -85,7 +87,8 @@ class ClientCore:
         )
         self.traffic: TrafficReporter | None = None
         if options.reports_traffic:
-            self.traffic = TrafficReporter(self.channel, self._client_loop.loop)
+            self.traffic = TrafficReporter(self.channel, self._client_loop)
+            self.pauses.on_pause = self.traffic.start_over
         self._closing: asyncio.Task[None] | None = None
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
@@ -145,6 +148,7 @@ class ClientCore:
                 random=random,
                 clock_ns=time.monotonic_ns,
                 timeout_s=self.timeout_s,
+                pauses=self.pauses,
                 near=near,
                 panic=panic,
                 traffic=self.traffic,
@@ -235,6 +239,7 @@ class ClientCore:
 
     async def _close(self, drain: float | None) -> None:
         self._sweep_timer.cancel()
+        self.pauses.close()
         if self._watchdog is not None:
             self._watchdog.stop()
         try:
@@ -265,6 +270,7 @@ class ClientCore:
     def connected(self, connection: Connection) -> None:
         """Restore the session, registrations and watches on a new connection."""
         self.site_names = connection.welcome.sites
+        connection.on_data = self.pauses.note_running
         self.writes.connected(connection)
         self.session.connected(connection)
         self.views.connected(connection)

@@ -62,6 +62,7 @@ class Failover:
         "_order",
         "_random",
         "_was_busy",
+        "_was_paused",
         "_whys",
     )
 
@@ -72,7 +73,7 @@ class Failover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = False
+        self._was_busy = self._was_paused = False
         self._whys: dict[Address, str] = {}
         self._backoff = BACKOFF
 
@@ -126,13 +127,20 @@ class Failover:
 
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
         """Record that a connection was lost after ``lived_ms`` milliseconds."""
-        if lived_ms >= LIVED_MS:
-            self._failures, self._was_busy = 0, False
+        if lived_ms >= LIVED_MS or self._was_paused:
+            self._failures, self._was_busy, self._was_paused = 0, False, False
             self._whys.clear()
             self._whys[address] = why
             self._leave(address)
         else:
             self.failed(address, why)
+
+    def forget_failures(self) -> None:
+        """Start with a new first round, because the process was paused.
+
+        The next lost connection is no failure, because ``lived_ms`` may not include the pause.
+        """
+        self._failures, self._was_paused = 0, True
 
     def moved(self, address: Address) -> None:
         """Record that the client is now connected to this address."""

@@ -201,6 +201,11 @@ class LiveView:
                     f"{self.service or 'all services'} within {timeout_s:g} s."
                 ) from None
 
+    async def loaded(self) -> None:
+        """Wait until an active watch has received its first event, and all parts of a snapshot."""
+        while self.watch_id and (self._parts or self.view.source != "follower"):
+            await self._changed.wait()
+
     async def _wait_for_response(self) -> None:
         channel = self._views.channel
         try:
@@ -411,6 +416,10 @@ class LiveView:
             self._due.cancel()
             self._settle()
 
+    async def stored(self) -> None:
+        """Wait until a view that has just been loaded and refreshed is in the disk cache."""
+        await self._views.cache.flush_once(self.service)
+
     def _settle(self) -> None:
         """Refresh the subscribers, update the cache, and send an acknowledgment to the node."""
         self._due = None
@@ -474,6 +483,16 @@ class LiveViews:
         self._loop = asyncio.get_running_loop()
         self._seen_before = 0, 0.0
         """The highest revision that the client had seen when it connected, and the loop time."""
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether the client has any view."""
+        return bool(self._by_service)
+
+    async def loaded(self) -> None:
+        """Wait until the node has sent the state of every view whose watch is active."""
+        for live_view in list(self.by_id.values()):
+            await live_view.loaded()
 
     def follow(self, service: ServiceName) -> LiveView:
         """Return the view of a service, and start watching the service if necessary."""
@@ -725,12 +744,14 @@ class ChangeQueue:
     async def _fill(self) -> None:
         await self._wait_for_change()
         self._take_in()
+        await self.live_view.stored()
 
     @on_client_loop
     async def ready(self) -> None:
         """Wait until the view is loaded, and move the pending changes to ``taken``."""
         await self.live_view.ready(self._timeout_s)
         self._take_in()
+        await self.live_view.stored()
 
     def close(self) -> None:
         """Unsubscribe and discard unread changes. Closing twice has no effect."""

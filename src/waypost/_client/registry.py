@@ -594,7 +594,9 @@ class Registry:
             if recalled is None:
                 raise
             return recalled
-        return self._result(service, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+        result = self._result(service, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+        await self._cache.flush_once(service)
+        return result
 
     def _fall_back(
         self, service: ServiceName, query: Query, error: Unavailable

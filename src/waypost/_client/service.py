@@ -11,8 +11,9 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from time import time
 from types import TracebackType
-from typing import Final
+from typing import Final, Self
 from weakref import WeakSet
 
 import msgspec
@@ -20,8 +21,9 @@ import msgspec
 from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
+from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.traffic import FAILED, OVERDUE, UNTIMED, TrafficReporter
+from waypost._client.traffic import FAILED, FIRST_ATTEMPTS_MAX, OVERDUE, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
 from waypost._protocol.traffic import bucket_of
 from waypost.balance import AffinityKey, Endpoint, Outcome, PolicyName, Pool
@@ -49,11 +51,13 @@ class Service:
     Create it with ``Registry.service``. The view is updated in the background, and serves the last
     known instances while the registry is unreachable. It is empty until the first data arrives, so
     await ``ready`` before using ``records``, ``instances`` or ``pick``.
+
+    After the process was frozen or the machine has slept, these three block for up to a second
+    until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
     """
 
     def __init__(self, live: "LiveService") -> None:
         self._live = live
-        self._pool = live.pool
         live.holders.add(self)
 
     @property
@@ -78,15 +82,15 @@ class Service:
     @property
     def records(self) -> tuple[Record, ...]:
         """The records of all matching instances, including drained and unhealthy instances."""
-        return self._live.records
+        return self._live.current().records
 
     @property
     def instances(self) -> tuple[Instance, ...]:
         """The usable instances of all versions, including last-resort instances."""
-        return tuple(endpoint.instance for endpoint in self._pool.endpoints)
+        return tuple(endpoint.instance for endpoint in self._live.current().pool.endpoints)
 
     def pick(self, *, key: AffinityKey | None = None) -> Instance:
-        """Pick an instance according to the policy, without waiting.
+        """Pick an instance according to the policy, without a request to the registry.
 
         The call is not tracked. Use ``call`` instead if the policy should learn from response times
         and failures.
@@ -101,7 +105,7 @@ class Service:
             Invalid: A key was passed, but the policy is not "affinity".
             NoInstance: No instance is available, or the view has not been loaded yet.
         """
-        return self._pool.pick(key).instance
+        return self._live.current().pool.pick(key).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
         """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
@@ -161,6 +165,7 @@ class LiveService:
         random: Callable[[], float],
         clock_ns: Callable[[], int],
         timeout_s: float,
+        pauses: PauseDetector,
         near: str = "",
         panic: bool = False,
         traffic: TrafficReporter | None = None,
@@ -174,6 +179,11 @@ class LiveService:
         self._query = query
         self.traffic = traffic
         self._timeout_s = timeout_s
+        self._pauses = pauses
+        self._has_caught_up = False
+        """Whether a user has waited for the loaded view to reach the disk cache."""
+        self._reported_run, self._first_attempts = -1, 0
+        """The latest ``TrafficReporter.run`` whose first call has ended, and the attempts since."""
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
@@ -204,14 +214,51 @@ class LiveService:
         return self.live_view.service
 
     async def ready(self) -> None:
-        """Wait until the pool has been filled from the registry or the cache."""
+        """Wait until the pool has been filled from the registry or the cache, and is current."""
         if not self.is_ready:
-            await self._begin()
+            await self._load()
+        elif self.must_catch_up():
+            await self.catch_up()
 
     @on_client_loop
-    async def _begin(self) -> None:
+    async def _load(self) -> None:
         await self.live_view.ready(self._timeout_s)
         self.refresh()
+        await self._catch_up(0.0)
+
+    def must_catch_up(self) -> bool:
+        """Return True if ``catch_up`` must precede the next pick."""
+        now = time()
+        if self._has_caught_up and -QUIET_S < now - self._pauses.used_at < QUIET_S:
+            self._pauses.used_at = now
+            return False
+        return True
+
+    def current(self) -> Self:
+        """Return this service, after blocking until it has caught up if that is necessary."""
+        if self.must_catch_up():
+            self.catch_up_blocking()
+        return self
+
+    async def catch_up(self, patience_s: float = 0.0) -> None:
+        """Wait until the pool reflects the changes that a pause may have delayed.
+
+        See ``PauseDetector.catch_up``.
+        """
+        with suppress(Unavailable):  # A closed client keeps its last view.
+            await self._client_loop.run(self._catch_up(patience_s))
+
+    def catch_up_blocking(self, patience_s: float = 0.0) -> None:
+        """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
+        if not self._client_loop.is_here:
+            with suppress(Unavailable):
+                self._client_loop.wait(self._catch_up(patience_s))
+
+    async def _catch_up(self, patience_s: float) -> None:
+        await self._pauses.catch_up(patience_s)
+        self.live_view.settle(at_any_cost=True)
+        await self.live_view.stored()
+        self._has_caught_up = self.is_ready
 
     def begin(
         self, endpoint: Endpoint, is_pinned: bool = False, is_timed: bool = True
@@ -263,6 +310,11 @@ class LiveService:
         traffic.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
+        if self._reported_run != traffic.run:
+            self._first_attempts += 1
+            if bucket != FAILED or self._first_attempts >= FIRST_ATTEMPTS_MAX:
+                self._reported_run, self._first_attempts = traffic.run, 0
+            traffic.report_now()
 
     def end(self, started: "StartedCall", outcome: Outcome | None, *, is_timed: bool = True) -> int:
         """Count a call, pass its outcome to the pool, and return its duration in nanoseconds."""

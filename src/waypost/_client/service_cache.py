@@ -1,9 +1,10 @@
 """Caches the last known instances of each service, for use while the registry is unreachable.
 
 The in-memory cache serves this process, and the disk cache serves processes that start during an
-outage. There is one file per registry and service, which is replaced atomically at most once per
-second. Files are not synced, because losing the cache is harmless. Their number and size are
-limited, and the oldest files are removed first.
+outage. There is one file per registry and service, which is replaced atomically. A service is
+written as soon as it is first loaded, because the process may exit without closing its client.
+Later changes are written at most once per second. Files are not synced, because losing the cache is
+harmless. Their number and size are limited, and the oldest files are removed first.
 
 An entry is never replaced by an older one, even if another process wrote it (see ``is_older``).
 
@@ -36,6 +37,16 @@ WRITE_AFTER_S: Final = 1.0
 """How long to wait after a change before writing the cache to disk.
 
 The delay combines a burst of changes into a single write.
+"""
+FLUSH_S: Final = 0.25
+"""How long the first use of a service waits for its file.
+
+Writing takes about a millisecond. The limit keeps a hung file system from blocking calls.
+"""
+FLUSHED_MAX: Final = 64
+"""The number of services whose first entry is written immediately.
+
+A process that uses more services is rarely short-lived, and should not wait for each of them.
 """
 FILES_MAX: Final = 512
 """The maximum number of cache files.
@@ -175,6 +186,7 @@ class ServiceCache:
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
+        self._flushed: set[ServiceName] = set()
         self._has_complained = False
 
     def known(
@@ -239,26 +251,48 @@ class ServiceCache:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(WRITE_AFTER_S, self._start_writing)
 
+    async def flush_once(self, service: ServiceName) -> None:
+        """Write a service's pending entry now and wait briefly for it, unless that was done."""
+        if (
+            service in self._flushed
+            or service not in self._due
+            or len(self._flushed) >= FLUSHED_MAX
+        ):
+            return
+        self._flushed.add(service)
+        # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
+        with contextlib.suppress(TimeoutError, RuntimeError):
+            async with asyncio.timeout(FLUSH_S):
+                await self._written()
+                self._start_writing()
+                await self._written()
+
+    async def _written(self) -> None:
+        if self._writing is not None:
+            await asyncio.wait([self._writing])
+
     async def close(self) -> None:
         """Flush the pending writes."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._writing is not None:
-            await asyncio.wait([self._writing])
+        await self._written()
         # Write synchronously, because new threads may not start during interpreter shutdown.
-        self._write(self._take_due())
+        self._write(self._due_entries())
+        self._due.clear()
 
     def _start_writing(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = None
         if self._writing is not None and not self._writing.done():
             self._timer = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self._start_writing)
             return
-        entries = self._take_due()
+        entries = self._due_entries()
         self._writing = run_in_thread(lambda: self._write(entries), "waypost cache")
+        self._due.clear()
 
-    def _take_due(self) -> list[CachedService]:
-        due, self._due = self._due, {}
-        return [make() for make in due.values()]
+    def _due_entries(self) -> list[CachedService]:
+        return [make() for make in self._due.values()]
 
     # Files
 

@@ -3,6 +3,10 @@
 The first attempt after a report starts the timer for the next one, so an idle client has no timer.
 A report that cannot be sent is dropped, because it would look like a burst of traffic later.
 
+A process may exit without closing its client, or be frozen, as soon as its call has returned. The
+first call to each service is therefore reported before it returns, and so is the first after a
+pause.
+
 Counting takes no lock, because it also runs in finalizers. CPython does not switch threads within
 ``attempts[key] += 1``, so no attempt is lost when the client loop replaces the dictionary.
 """
@@ -17,6 +21,8 @@ from typing import Final, Protocol
 
 from waypost._client.channel import Channel
 from waypost._client.consumer_name import own_name
+from waypost._client.os_threads import unpatched
+from waypost._client.thread import ClientLoop
 from waypost._protocol import wire
 from waypost._protocol.traffic import (
     OVERDUE_S,
@@ -36,6 +42,14 @@ UNTIMED: Final = -2
 """The value that replaces the latency bucket of an attempt that has no meaningful duration."""
 OVERDUE: Final = -3
 """The value that replaces the latency bucket of an open attempt that is overdue."""
+SEND_S: Final = 0.1
+"""How long a first call waits until the client loop has written its report to the socket.
+
+That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock if a
+finalizer ends the call while its thread holds a lock that the loop needs.
+"""
+FIRST_ATTEMPTS_MAX: Final = 5
+"""The number of failed attempts after which a first call is assumed to have ended."""
 
 _Row = tuple[ServiceName, InstanceId, str, bool]
 _Key = tuple[ServiceName, InstanceId, str, bool, bool, int]
@@ -50,16 +64,19 @@ class _OpenAttempt(Protocol):
 class TrafficReporter:
     """The attempts of one client since its last report."""
 
-    def __init__(self, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, channel: Channel, client_loop: ClientLoop) -> None:
         self.attempts = defaultdict[_Key, int](int)
         """The attempts by service, instance, version, pinning, client error and latency bucket."""
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
         """Whether a report will follow. If not, call ``schedule`` after adding an attempt."""
-        self._channel, self._loop, self._pid = channel, loop, os.getpid()
+        self.run = 0
+        """The number of pauses of this process. Each service has one first call per run."""
+        self._channel, self._client_loop, self._pid = channel, client_loop, os.getpid()
+        self._loop = client_loop.loop
         self._timer: asyncio.TimerHandle | None = None
-        self._began_s = loop.time()
+        self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
 
@@ -69,6 +86,31 @@ class TrafficReporter:
         if self._pid == os.getpid():  # A forked child must not wake the parent's loop.
             with suppress(RuntimeError):  # The loop may be closed.
                 self._loop.call_soon_threadsafe(self._start_timer)
+
+    def report_now(self) -> None:
+        """Send a report, and block until it has left the process. Any thread may call this."""
+        if (
+            self._pid != os.getpid()
+            or self._channel.connection is None
+            or self._client_loop.is_here
+        ):
+            return
+        # Don't yield to other greenlets, which is not allowed in every finalizer.
+        sent = unpatched("_thread", "allocate_lock")()
+        sent.acquire()
+
+        def send() -> None:
+            self.report()
+            self._loop.call_soon(sent.release)  # The connection writes in the next iteration.
+
+        with suppress(RuntimeError):  # The loop may be closed.
+            self._loop.call_soon_threadsafe(send)
+            sent.acquire(True, SEND_S)
+
+    def start_over(self) -> None:
+        """End the current period after a pause, and treat the next calls as first calls."""
+        self.run += 1
+        self.report()
 
     def close(self) -> None:
         """Send the last report."""

@@ -140,6 +140,8 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
     async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
         service, reporter = registry.service("orders"), core_of(registry).traffic
         assert reporter is not None
+        await make_calls(registry, 1)  # The first call is reported immediately.
+        await until(lambda: lab.seen)
         async with service.call():
             await lab.there.register("orders", "o-1", version="2", host="127.1.0.1", incarnation=7)
             await until(lambda: service.instances[0].version == "2")

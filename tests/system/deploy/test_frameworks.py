@@ -23,7 +23,7 @@ SERVERS = {
 @pytest.mark.parametrize("server", SERVERS)
 async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
     async with fleet(SERVERS[server], 2) as there, caller("aiohttp") as call:
-        endpoint, _ = there.client.service("orders")._pool.endpoints
+        endpoint, _ = there.client.service("orders")._live.pool.endpoints
         port = endpoint.instance.port
         url = f"http://127.0.0.1:{port}/"
         while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:

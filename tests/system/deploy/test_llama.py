@@ -113,7 +113,7 @@ async def test_saturated_replica_receives_less_than_its_share(tmp_path: Path) ->
         saturated = replicas.ports[0]
         (endpoint,) = (
             each
-            for each in replicas.client.service("orders")._pool.endpoints
+            for each in replicas.client.service("orders")._live.pool.endpoints
             if each.instance.port == saturated
         )
         async with openai.AsyncOpenAI(

@@ -116,7 +116,7 @@ async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path)
 @pytest.mark.parametrize("server", ["granian", "gunicorn"])
 async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(server: str) -> None:
     async with fleet(COMMANDS[server], 2) as there, caller("aiohttp") as call:
-        endpoint, _ = there.client.service("orders")._pool.endpoints
+        endpoint, _ = there.client.service("orders")._live.pool.endpoints
         (there.folder / f"failing-{endpoint.instance.port}").touch()
         async with asyncio.timeout(20):
             while endpoint.load_weight > 0.1:
@@ -132,7 +132,7 @@ async def test_a_model_server_with_a_queue_is_lighter() -> None:
                 f'vllm:num_requests_waiting{{a="b"}} {waiting}.0\n'
             )
         by_port = {
-            each.instance.port: each for each in there.client.service("orders")._pool.endpoints
+            each.instance.port: each for each in there.client.service("orders")._live.pool.endpoints
         }
 
         await until(lambda: by_port[there.ports[1]].load_weight < 0.5)

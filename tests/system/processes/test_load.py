@@ -24,7 +24,7 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
                     wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan")))
                 )
             async with asyncio.timeout(20):
-                while orders._pool.find("a").load_weight == 1:
+                while orders._live.pool.find("a").load_weight == 1:
                     # Failures count only if another instance succeeds.
                     await provider.request(wire.LOAD, 1, wire.encode(("orders", "b", 1, 0)))
                     pace = await provider.request(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))

@@ -1,0 +1,153 @@
+"""Brings a client's views up to date after its process was paused.
+
+Serverless platforms freeze a process between requests, and laptops sleep. The application then
+resumes before the client has learned what changed, and would call addresses of the past. Two checks
+prevent that:
+
+- If no view was used for ``QUIET_S``, the next use first lets the client loop process the changes
+  that have already arrived. This takes no request.
+- If the client loop itself did not run for ``PAUSE_S``, the connection may be dead. The next use
+  then waits briefly for a round trip to the registry, on a new connection if necessary.
+
+Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
+and in a paused virtual machine. Setting the wall clock only causes one needless round trip.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from time import time
+from typing import Final
+
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.live_views import LiveViews
+from waypost.errors import Unavailable, WaypostError
+
+QUIET_S: Final = 1.0
+"""The time between two uses of the views from which the process may have been paused.
+
+The check takes about 0.1 ms, so a busy process never pays for it, and a quiet one hardly notices.
+"""
+WAKE_S: Final = 3.5
+"""The longest time for which the client loop sleeps.
+
+The node pings an idle client more often, so this timer causes no wakeups while connected.
+"""
+PAUSE_S: Final = WAKE_S + 1
+"""The time without a wakeup that counts as a pause.
+
+It allows for a late timer, and is shorter than the 5 seconds for which a drain waits by default.
+"""
+WAIT_S: Final = 1.0
+"""How long calls wait for the registry after a pause. It allows for a new TLS connection."""
+OUTAGE_WAIT_S: Final = 0.2
+"""The same wait if the registry did not respond after the previous pause either.
+
+A serverless function is paused before every request, so an outage must not cost it ``WAIT_S``.
+"""
+DEAD_AFTER_S: Final = 0.3
+"""How long a connection may stay silent after a pause that outlasted the node's deadline.
+
+The node has probably closed the connection, but a NAT gateway may drop the packet that reports it.
+The time exceeds most round trips, and leaves most of ``WAIT_S`` for a new connection.
+"""
+_PRECISION_S: Final = 0.25
+"""The shortest time between two updates of the timer, which keeps incoming data cheap."""
+
+
+class PauseDetector:
+    """Detects the pauses of the process, and refreshes the views of one client afterwards.
+
+    Attributes:
+        used_at: The Unix time at which a view was last used. If that is ``QUIET_S`` ago, a user
+            must call ``catch_up``. Otherwise, it updates this time, on any thread.
+        on_pause: A callback that runs on the client loop when a pause has been detected.
+    """
+
+    def __init__(self, channel: Channel, views: LiveViews, timeout_s: float) -> None:
+        """Start the detector on the client loop. A refresh ends after ``timeout_s``."""
+        self._channel, self._views, self._timeout_s = channel, views, timeout_s
+        self._loop = asyncio.get_running_loop()
+        self.on_pause: Callable[[], None] = lambda: None
+        self.used_at = self._ran_at = time()
+        self._timer = self._loop.call_later(WAKE_S, self._wake)
+        self._refresh: asyncio.Task[None] | None = None
+        self._has_refreshed = True
+        """Whether the latest refresh has reached the registry."""
+        self._waits_until = 0.0
+
+    async def catch_up(self, patience_s: float) -> None:
+        """Wait until the views are as current as they would be without a pause.
+
+        The wait for the registry ends ``WAIT_S`` after the pause. A call that would fail with the
+        old views can extend it to ``patience_s`` from now.
+        """
+        patient_until = self._loop.time() + min(patience_s, self._timeout_s)
+        await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
+        self.note_running()
+        while self._refresh is not None and not self._refresh.done():
+            if (left_s := max(self._waits_until, patient_until) - self._loop.time()) <= 0:
+                break
+            await asyncio.wait([self._refresh], timeout=left_s)
+            self.note_running()  # The process may have been paused again.
+        self.used_at = time()
+
+    def note_running(self) -> None:
+        """Record that the client loop is running, and start a refresh if it was paused."""
+        now = time()
+        elapsed_s = abs(now - self._ran_at)
+        if elapsed_s < _PRECISION_S or self._timer.cancelled():
+            return
+        self._ran_at = now
+        self._timer.cancel()
+        self._timer = self._loop.call_later(WAKE_S, self._wake)
+        if elapsed_s > PAUSE_S and self._views.is_watching:
+            self._start_refresh(elapsed_s)
+
+    def close(self) -> None:
+        """Stop detecting pauses."""
+        self._timer.cancel()
+        if self._refresh is not None:
+            self._refresh.cancel()
+
+    def _wake(self) -> None:
+        self._timer = self._loop.call_later(WAKE_S, self._wake)
+        self.note_running()
+
+    def _start_refresh(self, paused_s: float) -> None:
+        self.on_pause()
+        self._waits_until = self._loop.time() + (WAIT_S if self._has_refreshed else OUTAGE_WAIT_S)
+        self._has_refreshed = False
+        if self._refresh is not None:
+            self._refresh.cancel()
+        self._refresh = self._loop.create_task(self._run_refresh(paused_s))
+
+    async def _run_refresh(self, paused_s: float) -> None:
+        self._channel.forget_failures()
+        with suppress(TimeoutError, WaypostError):  # The old views stay in use.
+            async with asyncio.timeout(self._timeout_s):
+                connection = self._channel.connection
+                if connection is None or not await self._has_survived(connection, paused_s):
+                    await (await self._channel.connected(patient=False)).fence()
+                await self._views.loaded()  # A node responds between the parts of a snapshot.
+            self._has_refreshed = True
+
+    async def _has_survived(self, connection: Connection, paused_s: float) -> bool:
+        """Make a round trip on a connection from before the pause. Return False if it fails."""
+        contact_at = connection.last_contact_at
+
+        def abort_if_silent() -> None:
+            if connection.last_contact_at == contact_at:
+                connection.abort(f"no response after this process was paused for {paused_s:.0f} s")
+
+        timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
+        if paused_s * 1000 < connection.welcome.deadline_ms:
+            timer.cancel()
+        try:
+            await connection.fence()
+        except Unavailable:
+            return False
+        finally:
+            timer.cancel()
+        return True
