@@ -71,8 +71,8 @@ def _host_for_registry(connection: Connection, port: int) -> str:
     if is_ip_address(public):
         other = public
     else:
-        other = _OTHER_LOOPBACK if _may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
-    if _may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
+        other = _OTHER_LOOPBACK if may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
+    if may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
         return public
     warn_about_loopback(local, port)
     return local
@@ -98,7 +98,7 @@ def _accepts(host: str, port: int) -> bool:
     return False
 
 
-def _may_be_local(host: str) -> bool:
+def may_be_local(host: str) -> bool:
     """Return False for an IP address of another machine, as when the node is behind a tunnel."""
     if not is_ip_address(host):
         return True

@@ -6,9 +6,11 @@ from typing import Any
 from aiohttp import web
 
 from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.target_check import rejected_target, rejection_response
 
 
 def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
@@ -20,6 +22,13 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
         if request.path == PROBE_PATH and is_probe_for(service, request.headers.get(PROBE_HEADER)):
             status, headers, body = readiness_response()
             return web.Response(status=status, headers=headers, body=body)
+        if targets := request.headers.getall(TARGET_HEADER, None):
+            address = request.get_extra_info("sockname")
+            port = address[1] if isinstance(address, tuple) else None
+            if target := rejected_target(service, targets[-1], port):
+                await request.release()  # The client may not read before it has sent the body.
+                headers, body = rejection_response(target)
+                return web.Response(status=MISDIRECTED, headers=headers, body=body)
         measured = running[id(request.writer)] = MeasuredRequest(meter)
         try:
             response: web.StreamResponse = await handler(request)

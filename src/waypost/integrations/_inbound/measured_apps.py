@@ -1,16 +1,19 @@
 """ASGI and WSGI middleware that measures request load.
 
 The middleware also responds to the probe requests that ``own_address`` sends to find the server's
-port.
+port, and rejects calls that were meant for another service. It reads the body of such a call first.
+Otherwise, the server may reset the connection, and the client would never see the rejection.
 """
 
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from math import inf
 from typing import Any
 
 from waypost._client.host_names import is_ip_address
 from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
@@ -19,10 +22,15 @@ from waypost.integrations._inbound.own_address import (
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.target_check import rejected_target, rejection_response
 
 Step = Callable[[], Awaitable[None]]
 
 _WSGI_PROBE_HEADER = "HTTP_" + PROBE_HEADER.upper().replace("-", "_")
+_WSGI_TARGET_HEADER = "HTTP_" + TARGET_HEADER.upper().replace("-", "_")
+_ASGI_TARGET_HEADER = TARGET_HEADER.encode()
+_DISCARDED_BYTES = 1 << 16
+"""The size of the chunks in which a rejected body is read, which bounds memory use."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
 
@@ -73,6 +81,10 @@ class MeasuredWsgi(_MeasuredApp):
             status, headers, text = readiness_response()
             start_response(f"{status.value} {status.phrase}", headers)
             return [text]
+        if (targets := environ.get(_WSGI_TARGET_HEADER)) and (
+            target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
+        ):
+            return _reject_wsgi(target, environ, start_response)
         request = MeasuredRequest(self._meter)
 
         def start(status: str, *more: Any, **named: Any) -> Any:
@@ -90,6 +102,19 @@ class MeasuredWsgi(_MeasuredApp):
             request.end()
             return body
         return _MeasuredBody(body, request)
+
+
+def _reject_wsgi(
+    target: str, environ: dict[str, Any], start_response: Callable[..., Any]
+) -> list[bytes]:
+    # A read beyond the end of the body may block, unless the server promises otherwise.
+    length = environ.get("CONTENT_LENGTH") or ""
+    left = int(length) if length.isdecimal() else inf if environ.get("wsgi.input_terminated") else 0
+    while left and (chunk := environ["wsgi.input"].read(min(left, _DISCARDED_BYTES))):
+        left -= len(chunk)
+    headers, text = rejection_response(target)
+    start_response(f"{MISDIRECTED} Misdirected Request", headers)
+    return [text]
 
 
 def _is_file(body: object, environ: dict[str, Any]) -> bool:
@@ -130,6 +155,23 @@ def _is_from_server(scope: Any) -> bool:
     return "/" in host and is_listening(0)  # The host of a Unix socket is its path.
 
 
+async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes) -> None:
+    raw = [(name.encode(), value.encode()) for name, value in headers]
+    await send({"type": f"{kind}.response.start", "status": status, "headers": raw})
+    await send({"type": f"{kind}.response.body", "body": text})
+
+
+async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
+    while (await receive()).get("more_body"):
+        pass
+    if scope["type"] == "http":
+        await _respond(send, "http", MISDIRECTED, *rejection_response(target))
+    elif "websocket.http.response" in (scope.get("extensions") or ()):
+        await _respond(send, "websocket.http", MISDIRECTED, *rejection_response(target))
+    else:  # The server responds with 403, which the client does not retry.
+        await send({"type": "websocket.close"})
+
+
 class MeasuredAsgi(_MeasuredApp):
     def __init__(
         self,
@@ -165,15 +207,20 @@ class MeasuredAsgi(_MeasuredApp):
             return
         if not self._has_server and _is_from_server(scope):
             self.start_without_lifespan()
-        if scope["type"] != "http":
+        targets = b""
+        for name, value in scope.get("headers", ()):
+            if name == _ASGI_TARGET_HEADER:
+                targets = value
+        _, port = scope.get("server") or ("", None)
+        if targets and (target := rejected_target(self._service, targets.decode("latin-1"), port)):
+            await _reject_asgi(target, scope, receive, send)
+        elif scope["type"] != "http":
             await self._app(scope, receive, send)
         elif scope["path"].endswith(PROBE_PATH) and is_probe_for(
             self._service, dict(scope["headers"]).get(PROBE_HEADER.encode(), b"").decode("latin-1")
         ):
             status, headers, text = readiness_response()
-            raw = [(name.encode(), value.encode()) for name, value in headers]
-            await send({"type": "http.response.start", "status": status.value, "headers": raw})
-            await send({"type": "http.response.body", "body": text})
+            await _respond(send, "http", status.value, headers, text)
         else:
             await self._request(scope, receive, send)
 

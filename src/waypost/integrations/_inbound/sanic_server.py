@@ -1,15 +1,18 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
 
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 from sanic import HTTPResponse
 
 from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.target_check import rejected_target, rejection_response
 
 _ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
@@ -74,6 +77,11 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
         if app.asgi or request.path == PROBE_PATH:
             await base.handle_request(app, request)
             return
+        targets = ",".join(request.headers.getall(TARGET_HEADER, ()))
+        port = request.conn_info.server_port
+        if target := rejected_target(server.registration.name, targets, port):
+            await _reject(request, target)
+            return
         measured = _running[server, id(request)] = MeasuredRequest(server.meter)
         try:
             await base.handle_request(app, request)
@@ -85,6 +93,16 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
 
     # app.run() pickles the class of 'serve' for the workers, so that class must be importable.
     return {"handle_request": handle_request, "serve": staticmethod(base.serve)}
+
+
+async def _reject(request: Any, target: str) -> None:
+    """Reject a call for another service, without running the application's middleware."""
+    request.stream.request_max_size = inf
+    async for _ in request.stream:  # The client may not read before it has sent the body.
+        pass
+    headers, body = rejection_response(target)
+    response = request.stream.respond(HTTPResponse(body, MISDIRECTED, dict(headers)))
+    await response.send(end_stream=True)
 
 
 def _reject_probe(_: Any) -> HTTPResponse:

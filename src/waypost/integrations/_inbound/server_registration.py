@@ -41,6 +41,7 @@ from waypost.integrations._inbound.own_address import Listening, why_unverified
 from waypost.integrations._inbound.own_sockets import has_unaccepted_connections
 from waypost.integrations._inbound.readiness import Readiness, required
 from waypost.integrations._inbound.startup import DelayWarning
+from waypost.integrations._inbound.target_check import HookedService
 from waypost.integrations._inbound.workers import (
     SharedInstance,
     SoleWorker,
@@ -119,6 +120,7 @@ class ServerRegistration:
         validate_meta(details.get("meta"))
         validate_checks(details.get("checks"))
         consumer_name.served.append(self._service)
+        self._hooked = HookedService(self._service, self.host, options.get("port"))
         self._meter, self._address, self._is_http = meter, registry, is_http
         self._drain_s, self._linger_s = drain, linger
         self._has_ended: Flag | None = None
@@ -161,13 +163,14 @@ class ServerRegistration:
         the delay. ``program`` is the server's event loop. The process cannot serve while that loop
         is blocked, and the registration ends when it is closed.
         """
-        options = self._options()
+        options, self._hooked.is_started = self._options(), True
         if options is None or self.is_running:
             return
 
         def run() -> None:
             if (found := self._search(find)) is None:
                 return
+            self._hooked.note_port(found.port)
             if options.static is not None:
                 log.warning(
                     "%s is not registered, because the registry's address is a static list. To "

@@ -13,6 +13,7 @@ from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._call_meter import CallMeter
+from waypost.integrations.grpc._rejecter import Rejecter
 
 
 async def serve(
@@ -42,7 +43,9 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    meter, rejecter = (load or LoadInterceptor())._parts  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    rejecter.name = name
+    server.add_generic_rpc_handlers((rejecter,))
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
@@ -72,11 +75,11 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
 
     Add it to the server's interceptors, and pass it to ``serve`` as ``load`` to report the load to
     the registry. It also adds ORCA load reports to the response trailers, for gRPC and Envoy
-    balancers.
+    balancers, and rejects calls that were meant for another service with the same methods.
     """
 
     def __init__(self) -> None:
-        self._meter = CallMeter()
+        self._parts = self._meter, self._rejecter = CallMeter(), Rejecter(is_async=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.
@@ -88,6 +91,8 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
         Returns:
             A measuring handler for an ``async`` unary method, and otherwise the original handler.
         """
+        if rejecting := self._rejecter.service(handler_call_details):
+            return rejecting
         handler = await continuation(handler_call_details)
         if handler is None or not inspect.iscoroutinefunction(handler.unary_unary):
             return handler
