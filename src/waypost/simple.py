@@ -43,6 +43,7 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost.balance import DEFAULT_POLICY, AffinityKey, Endpoint, Outcome, PolicyName
 from waypost.balance.policy_names import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
+from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balancer import (
     SAFE_METHODS,
     Balancer,
@@ -495,6 +496,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
     _has_sent = False
     """Whether the current attempt has begun to send its request."""
+    _rejection: Exception | None = None
     status_field = "status_code"
 
     def __init__(
@@ -541,7 +543,9 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             url = base.rstrip("/") + self._suffix if self._suffix else base
         client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
         self._has_sent = False
-        options = self._options.copy()
+        options, instance = self._options.copy(), endpoint.instance
+        options["headers"] = headers = self._library.Headers(self._headers)
+        headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
         options["extensions"] = {**extensions, "trace": trace}
@@ -553,6 +557,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             callers_trace(event, details)
 
     def classify(self, error: Exception) -> Outcome:
+        if error is self._rejection:
+            return "failed_before_sending"
         outcome = classify_httpx_error(self._library, error)
         # The connection error may belong to a redirect, or to a call that the request body made.
         is_later = outcome == "failed_before_sending" and self._has_sent
@@ -561,8 +567,14 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self._library.TimeoutException)
 
+    def can_resend(self) -> bool:
+        return _is_replayable(self._options)
+
     def no_instance(self, why: str) -> Exception:
-        return NoInstance(why)
+        if not self.tried:
+            return NoInstance(why)
+        self._rejection = rejection = self._library.ConnectError(why)
+        return rejection
 
     def _untried(self) -> Endpoint | None:
         return self._replacement(super()._untried())

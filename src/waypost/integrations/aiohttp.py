@@ -22,6 +22,7 @@ from yarl import URL
 
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint, Outcome
+from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.aiohttp_connections import Attempt
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
@@ -36,7 +37,7 @@ from waypost.integrations._outbound.balancer import (
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.tls import declares_tls, with_scheme
+from waypost.integrations._outbound.tls import TLS_SCHEMES, declares_tls, with_scheme
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -86,6 +87,7 @@ _UNSENT_ERRORS: Final = (
     aiohttp.ConnectionTimeoutError,
     aiohttp.ServerFingerprintMismatch,
 )
+_WHOLE_BODIES: Final = (bytes, aiohttp.BytesPayload)
 _failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
     "failed", default=None
 )
@@ -116,7 +118,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         url = request.url
         host, port = url.raw_host or "", url.explicit_port
         route = router.routes.get(host) if port is None else None
-        route = route or await router.find_async(host, port, url.scheme)
+        if route is None or route.service.must_catch_up():
+            route = await router.find_async(host, port, url.scheme)
         if route is None:
             return await handler(request)
         if (failed := _failed.get()) is not None:
@@ -147,8 +150,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._request, self._handler, self._url = request, handler, url
         if request.proxy is not None:
             request.update_proxy(None, None, None)
-        self.needs_tls = request.is_ssl()
-        is_idempotent = isinstance(request.body, (bytes, aiohttp.BytesPayload)) and (
+        self.needs_tls = url.scheme in TLS_SCHEMES
+        is_idempotent = isinstance(request.body, _WHOLE_BODIES) and (
             request.method in IDEMPOTENT_METHODS
             or router.may_repeat(request.method, url.path, request.headers)
         )
@@ -170,11 +173,16 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             return await self._send_within(endpoint, limit_s)
         # Copy the request for every attempt after the first, because a hedged attempt runs while
         # the first attempt is still using the original.
-        request = self._request if len(self.tried) == 1 else copy.copy(self._request)
+        request = self._request
+        if len(self.tried) > 1:
+            request = copy.copy(request)
+            request.headers = request.headers.copy()
         instance = endpoint.record.instance
         url = self._url
         scheme = "https" if declares_tls(instance) else url.scheme
-        request.url = _at(scheme, instance.host, instance.port, url.raw_path_qs)
+        request.url, request.headers[TARGET_HEADER] = _at(
+            scheme, instance.service, instance.host, instance.port, url.raw_path_qs
+        )
         if self.needs_tls or scheme == "https":
             request.server_hostname = request.server_hostname or url.raw_host
         attempt = Attempt(instance, self.connect_s, self.note_total)
@@ -213,6 +221,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, TimeoutError)
+
+    def can_resend(self) -> bool:
+        return isinstance(self._request.body, _WHOLE_BODIES)
 
     def has_open_body(self, response: ClientResponse) -> bool:
         return response.connection is not None
@@ -260,8 +271,10 @@ def _with_writable_headers(kind: type) -> type:
 
 
 @lru_cache(1_024)
-def _at(scheme: str, host: str, port: int, target: str) -> URL:
-    return URL(f"{scheme}://{Address(host, port)}{target}", encoded=True)
+def _at(scheme: str, service: str, host: str, port: int, path: str) -> tuple[URL, str]:
+    """Return the URL and the target of a request to an instance."""
+    url = URL(f"{scheme}://{Address(host, port)}{path}", encoded=True)
+    return url, target_of(service, host, port)
 
 
 async def _read_ahead(response: ClientResponse) -> None:

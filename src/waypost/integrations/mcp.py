@@ -39,6 +39,7 @@ from waypost._protocol.agents.mcp_messages import (
 )
 from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint, Outcome
+from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.httpx_transports import (
     AsyncHttpxCall,
@@ -232,6 +233,8 @@ def _content(response: httpx2.Response) -> bytes:
 def _rejects_host(response: httpx2.Response) -> bool:
     """Return True if the server refused the ``Host`` header, and so did not process the request."""
     status = response.status_code
+    if REJECTED_HEADER in response.headers:  # The server is another service, whatever the host.
+        return False
     return status == 421 or (status == 403 and bool(_BAD_HOST.search(_content(response))))
 
 
@@ -296,7 +299,6 @@ class _McpCall(AsyncHttpxCall):
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         pool, sent = super().addressed(endpoint, limit_s)
         if self._host != "name":
-            sent.headers = sent.headers.copy()
             sent.headers["host"] = self._host_header(self._host, endpoint)
         return pool, sent
 

@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import Retry, exceptions
-from urllib3.connection import HTTPConnection
 
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
@@ -195,7 +194,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:
         options: dict[str, Any] = {
             **self._options,
-            "timeout": self.timeout(self._options["timeout"], limit_s),
+            "timeout": self.prepare(endpoint.record.instance, self._options["timeout"], limit_s),
         }
         response = self._pools.of(self.route.service, endpoint).send(self._request, **options)
         if not options["stream"]:
@@ -226,5 +225,4 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         return final
 
     def no_instance(self, why: str) -> Exception:
-        cause = exceptions.NewConnectionError(HTTPConnection(self.route.service.name), why)
-        return requests.ConnectionError(cause, request=self._request)
+        return requests.ConnectionError(self.unreachable(why), request=self._request)

@@ -12,8 +12,7 @@ from functools import partial
 from typing import Any, Final, TypedDict, Unpack
 
 import urllib3
-from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout, exceptions
-from urllib3.connection import HTTPConnection
+from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout
 from urllib3.poolmanager import PoolKey
 
 from waypost.balance import Endpoint
@@ -190,14 +189,14 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     def send(self, endpoint: Endpoint, limit_s: float) -> BaseHTTPResponse:
         named, instance = self._pool, endpoint.record.instance
         pools = named.instance_pools.of(self.route.service, endpoint, named.host)
-        scheme = "https" if declares_tls(instance) else named.scheme
-        if (pool := pools.get(scheme)) is None:
+        if (pool := pools.get(named.scheme)) is None:
+            scheme = "https" if declares_tls(instance) else named.scheme
             plain = urllib3.PoolManager(**named.options)
             use_instance_connections(plain)
             plain.connection_pool_kw.setdefault("server_hostname", named.host)
             pool = plain.connection_from_host(instance.host, instance.port, scheme)
-            pools[scheme] = pool
-        timeout = self.timeout(self._timeout, limit_s)
+            pools[named.scheme] = pool
+        timeout = self.prepare(instance, self._timeout, limit_s)
         return pool.urlopen(
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **self._options
         )
@@ -207,4 +206,4 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         response.release_conn()
 
     def no_instance(self, why: str) -> Exception:
-        return exceptions.NewConnectionError(HTTPConnection(self._pool.host), why)
+        return self.unreachable(why)

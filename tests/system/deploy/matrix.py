@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
 import waypost
+from tests.integrations.callers import CALLERS, caller
 from tests.integrations.replicas import until
 from tests.system.deploy import support_page
 from tests.system.deploy.fleet import START_TIMEOUT_S, Fleet, empty_fleet
@@ -86,6 +87,8 @@ async def _check_refusal(row: Row, fleet: Fleet) -> None:
 async def _check_restarts(row: Row, fleet: Fleet) -> None:
     async with _history(fleet) as history:
         await fleet.start(*fleet.ports)
+        if row.clients == CALLERS and not row.command.startswith("waypost register"):
+            await _check_rejection(fleet, fleet.ports[0])
         async with traffic(fleet, row.clients, CALLS_PER_S) as calls:
             for port in fleet.ports * ROLLING_RESTARTS:
                 await _wait_for_request(fleet, port)
@@ -102,6 +105,18 @@ async def _check_restarts(row: Row, fleet: Fleet) -> None:
     starts = 1 + ROLLING_RESTARTS
     assert history == {fleet.host_of(port): states * starts for port in fleet.ports}, history
     _check_logs(fleet, starts * len(fleet.ports))
+
+
+async def _check_rejection(fleet: Fleet, port: int) -> None:
+    """Check that the hook rejects a call for another service, whose body fills all buffers."""
+    balancer = waypost.Balancer(f"static:billing={fleet.host_of(port)}:{port}")
+    async with caller("httpx", balancer) as call:
+        for body in (b"small", bytes(8 << 20), None):
+            try:
+                result: object = await call("POST", "http://billing/", body)
+            except Exception as error:
+                result = error
+            assert "has rejected the call" in str(result), repr(result)
 
 
 def _check_logs(fleet: Fleet, starts: int) -> None:

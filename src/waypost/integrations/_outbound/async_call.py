@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Any, TypeVar, cast
 
 from waypost.balance import Endpoint
+from waypost.integrations._call_target import MISDIRECTED
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 from waypost.integrations._outbound.hedged_call import LOOK_S, READ_SHARE, HedgedCall
@@ -67,11 +68,19 @@ class AsyncCall(HedgedCall[_R]):
                 self._own, self.waits_since_s = started, monotonic()
             try:
                 response = await self.send(endpoint, limit_s)
+                is_misdirected = getattr(response, self.status_field, 0) == MISDIRECTED
+                if is_misdirected and (rejection := self.rejection_in(started, response)):
+                    await self.discard(response)
+                    raise rejection
             except BaseException as error:
                 if not isinstance(error, Exception) and (is_hedge or self._has_hedge_won):
                     self.end_lost(started)
                     raise
-                if (following := self.after_error(started, error)) is None:
+                following = self.after_error(started, error)
+                if following is None and self.may_be_outdated:
+                    await self.route.catch_up(self.ends_s - monotonic())
+                    following = self.after_catching_up()
+                if following is None:
                     return self.give_up(error)
             else:
                 if is_hedge:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A call that is not idempotent is retried only if nothing was sent.
+- A call that is not idempotent is retried only if no application has seen it.
 - Every attempt that is started is also ended. It lasts until its response body ends.
 - Every attempt of a pinned call goes to the version that it is pinned to.
 - The call returns the response of one of its attempts, or raises the client library's error.
@@ -16,14 +16,16 @@ from abc import ABC, abstractmethod
 from logging import DEBUG
 from math import inf
 from time import monotonic, monotonic_ns
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from waypost._client.service import StartedCall
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import PIN_HEADER
 from waypost.balance import AffinityKey, Endpoint, Outcome
 from waypost.balance.outcome import outcome_of_status
 from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
+from waypost.integrations._call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost.integrations._outbound.balancer import CallRouter
 from waypost.integrations._outbound.call_report import (
     AttemptReport,
@@ -36,6 +38,7 @@ from waypost.integrations._outbound.call_report import (
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
+from waypost.model import Instance
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -78,7 +81,11 @@ class BalancedCall(ABC, Generic[_R]):
     """The time before which a server has forbidden another attempt, on any instance."""
     _last_response: _R | Exception | None = None
     """The response that caused the latest retry, if it is complete and so holds no connection."""
+    may_be_outdated = False
+    """Whether the call has ended because it could reach none of the instances in the view."""
     _unsent = 0
+    _unreached: tuple[Instance, ...] = ()
+    """The instances of the attempts that failed before sending, as they were registered then."""
     _has_timed_out = False
 
     def __init__(
@@ -150,6 +157,10 @@ class BalancedCall(ABC, Generic[_R]):
         """Return True if the exception carries the instance's response, as gRPC's errors do."""
         return False
 
+    def can_resend(self) -> bool:
+        """Return False if the request's body can be read only once, as that of a generator."""
+        return True
+
     def has_open_body(self, response: _R) -> bool:  # noqa: ARG002
         """Return True if a part of the response body has yet to be received."""
         return False
@@ -160,7 +171,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     @abstractmethod
     def no_instance(self, why: str) -> Exception:
-        """Build the client library's exception for a service that has no available instance."""
+        """Build the client library's exception for a call that reached no instance."""
 
     def name_of(self, error: BaseException) -> str:
         return type(error).__name__
@@ -231,6 +242,21 @@ class BalancedCall(ABC, Generic[_R]):
         """Return the outcome that the status of a response indicates."""
         return outcome_of_status(getattr(response, self.status_field, 200))
 
+    def rejection_in(self, started: StartedCall, response: _R) -> Exception | None:
+        """Return the error that replaces a response with status 421 from another service's hook.
+
+        To the caller, such an attempt is like a refused connection. That is only true if the body
+        can be sent again, so the caller gets the response otherwise.
+        """
+        if not (_is_rejection(started.instance, response) and self.can_resend()):
+            return None
+        instance = started.instance
+        return self.no_instance(
+            f"The server at {join_host_port(instance.host, instance.port)} is not "
+            f"{instance.service!r}, and has rejected the call. Deregister the instance "
+            f"{instance.id}, or add a hook for that name to the server."
+        )
+
     def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
         """Record the response of an attempt, and decide whether to retry.
 
@@ -238,6 +264,8 @@ class BalancedCall(ABC, Generic[_R]):
         """
         status = getattr(response, self.status_field, 200)
         outcome = "success" if status < 400 else outcome_of_status(status)
+        if status == MISDIRECTED and _is_rejection(started.instance, response):
+            outcome = "failed_after_sending"  # The body is used up, see ``rejection_in``.
         endpoint = started.endpoint
         if outcome not in FINAL_OUTCOMES:
             self.end(started, outcome, str(status))
@@ -276,6 +304,7 @@ class BalancedCall(ABC, Generic[_R]):
 
         Return the instance for the next attempt, or None if the error is final.
         """
+        self.may_be_outdated = False
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             return None
@@ -287,6 +316,8 @@ class BalancedCall(ABC, Generic[_R]):
                 self.release(started, self.name_of(error))
             return None
         self.end(started, outcome, self.name_of(error))
+        if outcome == "failed_before_sending":
+            self._unreached += (started.instance,)
         is_timeout = outcome == "failed_after_sending" and self.is_timeout(error)
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
@@ -300,6 +331,10 @@ class BalancedCall(ABC, Generic[_R]):
                 f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
             )
         return endpoint
+
+    def after_catching_up(self) -> Endpoint | None:
+        """Return an instance that has appeared since ``may_be_outdated`` was set, if any."""
+        return self._untried() if monotonic() + _SHORTEST_S < self.ends_s else None
 
     def give_up(self, error: BaseException) -> _R:
         """Raise the error of the last attempt, unless that attempt hides an earlier response.
@@ -332,7 +367,7 @@ class BalancedCall(ABC, Generic[_R]):
         elif monotonic() + _SHORTEST_S >= self.ends_s or (is_timeout and self._has_timed_out):
             why = "the call timed out"
         elif (endpoint := self._untried() or otherwise) is None:
-            why = "there is no other instance"
+            why, self.may_be_outdated = "there is no other instance", not is_sent
         elif is_sent and not self._was_ejected() and not self.route.take_retry():
             why = "the retry budget is exhausted"
         else:
@@ -356,8 +391,13 @@ class BalancedCall(ABC, Generic[_R]):
     def _untried(self) -> Endpoint | None:
         pool = self.route.service.pool
         avoided = self.route.tls_picker.avoided(pool) if self.needs_tls else frozenset[str]()
+        tried = list(self.tried)
+        for old in self._unreached:  # A replacement may have the same id at another address.
+            new = pool.find(old.id)
+            if new is not None and (new.instance.host, new.instance.port) != (old.host, old.port):
+                tried.remove(old.id)
         try:
-            return pool.pick_except(self.tried, self.key, self.version, avoided=avoided)
+            return pool.pick_except(tried, self.key, self.version, avoided=avoided)
         except NoInstance:
             return None
 
@@ -367,6 +407,11 @@ class BalancedCall(ABC, Generic[_R]):
             has_failed = all(each.error for each in report.attempts)
             report.gave_up = (report.gave_up or "the caller ended the call") if has_failed else ""
             publish(report)
+
+
+def _is_rejection(instance: Instance, response: Any) -> bool:
+    target = target_of(instance.service, instance.host, instance.port)
+    return bool(response.headers.get(REJECTED_HEADER) == target)
 
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:

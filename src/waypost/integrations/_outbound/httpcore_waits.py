@@ -34,8 +34,10 @@ class Sliced:
         return wait(self._inner.read, max_bytes, timeout, self._httpcore.ReadTimeout)
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        if not buffer:  # httpcore writes two empty buffers for a request without a body.
+            return
         # An interrupted write would corrupt an HTTP/2 connection, which other calls share.
-        if not buffer or self._may_use_http2 or (side := current_side.get()) is None:
+        if self._may_use_http2 or (side := current_side.get()) is None:
             self._inner.write(buffer, timeout)
         elif len(buffer) <= SENT_AT_ONCE_BYTES:
             if side[1]:  # Don't send a hedge that has lost while it was connecting.

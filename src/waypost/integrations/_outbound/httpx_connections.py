@@ -10,11 +10,13 @@ from time import monotonic
 from typing import Any, Final
 
 from waypost._client.host_names import is_ip_address
+from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced
 from waypost.integrations._outbound.httpx_internals import wrap_network_backend
 from waypost.integrations._outbound.reuse import reuse_of
+from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
@@ -33,17 +35,29 @@ def as_stream_of(module: Any, wrapper: type) -> Any:
 
 
 class InstanceTransport:
-    """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance."""
+    """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance.
+
+    Attributes:
+        url_parts: The attributes of a URL that select the instance.
+        target: The value of the ``TARGET_HEADER`` for the instance.
+        needs_lookup: Whether the instance's host is a name.
+    """
 
     def __init__(self, module: Any, transport: Any, instance: Instance, http2: bool) -> None:
         self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
-        self.reuse = reuse_of(instance.host, instance.port)
+        host, port = instance.host, instance.port
+        self.url_parts = {"host": host, "raw_host": host.encode(), "port": port}
+        if declares_tls(instance):
+            self.url_parts["raw_scheme"] = b"https"
+        self.target = target_of(instance.service, host, port)
+        self.needs_lookup = not is_ip_address(host)
+        self.reuse = reuse_of(host, port)
         self.chunks_ended_s = -_FOLLOWS_S
         if not isinstance(transport, module.AsyncBaseTransport):
             sliced = partial(Sliced, may_use_http2=http2)
             wrap_network_backend(module, transport, sliced, "blocking calls are not hedged")
-        elif not is_ip_address(instance.host):
+        elif self.needs_lookup:
             consequence = "a slow name lookup counts as a connect timeout"
             wrap_network_backend(module, transport, _ResolvingBackend, consequence)
 
@@ -51,7 +65,6 @@ class InstanceTransport:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
-            request.headers = request.headers.copy()
             request.headers["connection"] = "close"
         began_s = monotonic()
         try:

@@ -7,7 +7,7 @@ be retried.
 
 import ssl
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from math import inf
@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 import msgspec
 
 from waypost.balance import Endpoint, Outcome
+from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import BalancedCall, shorter
 from waypost.integrations._outbound.balancer import (
@@ -37,8 +38,7 @@ from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.tls import TLS_SCHEMES, declares_tls, with_scheme
-from waypost.model import Instance
+from waypost.integrations._outbound.tls import TLS_SCHEMES, with_scheme
 
 READ_AHEAD_BYTES: Final = 1 << 20
 """The maximum size of a response body that is read eagerly.
@@ -85,17 +85,12 @@ class TransportOptions(TypedDict, total=False):
 
 
 class _InstanceUrl:
-    """A copy of a URL whose host and port are replaced with those of an instance.
+    """A copy of a URL in which these attributes, which are properties of a URL, can be replaced.
 
     Copying avoids parsing a new URL, which would make each call about 20% slower.
     """
 
     host, raw_host, port, raw_scheme = "", b"", 0, b""
-
-    def __init__(self, url: Any, instance: Instance) -> None:
-        self.__dict__.update(url.__dict__)
-        self.host, self.raw_host, self.port = instance.host, instance.host.encode(), instance.port
-        self.raw_scheme = b"https" if declares_tls(instance) else url.raw_scheme
 
 
 class _FollowedStream:
@@ -247,7 +242,8 @@ class _HttpxCall(BalancedCall[Any]):
         """
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
-        self.needs_tls = request.url.scheme in TLS_SCHEMES
+        self._scheme, self._name = request.url.scheme, request.url.host.removesuffix(".")
+        self.needs_tls = self._scheme in TLS_SCHEMES
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
             method in IDEMPOTENT_METHODS
             or router.may_repeat(method, request.url.path, request.headers)
@@ -273,6 +269,9 @@ class _HttpxCall(BalancedCall[Any]):
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self.library.TimeoutException)
 
+    def can_resend(self) -> bool:
+        return isinstance(self.request.stream, self.library.ByteStream)
+
     def has_open_body(self, response: Any) -> bool:
         return type(response.stream) is not self.library.ByteStream
 
@@ -285,7 +284,8 @@ class _HttpxCall(BalancedCall[Any]):
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
-        request, name = self.request, self.request.url.host.removesuffix(".")
+        request, name = self.request, self._name
+        pool = self.transport.pools.of(self.route.service, endpoint, name)
         timeout = dict(request.extensions.get("timeout", ()))
         if limit_s < inf:
             timeout = {phase: shorter(timeout.get(phase), limit_s) for phase in _TIMEOUT_PHASES}
@@ -293,9 +293,16 @@ class _HttpxCall(BalancedCall[Any]):
         timeout["connect"] = shorter(self.lookup_s, self.connect_s)
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
-        sent.url = self.transport.library.url_class(request.url, endpoint.record.instance)
+        sent.url = url = object.__new__(self.transport.library.url_class)
+        url.__dict__ = {
+            **request.url.__dict__,
+            "raw_scheme": self._scheme.encode(),
+            **pool.url_parts,
+        }
+        sent.headers = headers = self.library.Headers(request.headers)
+        headers[TARGET_HEADER] = pool.target
         sent.extensions = {"sni_hostname": name, **request.extensions, "timeout": timeout}
-        return self.transport.pools.of(self.route.service, endpoint, name), sent
+        return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:
         for name, value in response.headers.raw if self.is_idempotent else ():
@@ -330,7 +337,8 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
 class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
-        lookup_limit_s.set(self.lookup_s)
+        if pool.needs_lookup:
+            lookup_limit_s.set(self.lookup_s)
         response = await pool.handle_async_request(sent)
         if not self.reads_ahead(response):
             return self.hand_over(pool, response, sent)
@@ -347,7 +355,7 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
 
 def _keep_tls(url: Any, response: Any) -> Any:
     """Prevent a redirect within the service from downgrading an https:// call."""
-    if url.scheme == "https" and response.has_redirect_location:
+    if response.has_redirect_location:
         response.headers["location"] = with_scheme(response.headers["location"], url.host, "https")
     return response
 
@@ -370,13 +378,14 @@ class SyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return self._twin(SyncHttpxTransport, request).handle_request(request)
-        url = request.url
-        route = self._router.find(url.host, url.port, url.scheme)
+        url, scheme = request.url, request.url.scheme
+        route = self._router.find(url.host, url.port, scheme)
         if route is None:
             return self._for_other_host(url).handle_request(request)
         for pool in self._pools.take_unused():
             pool.close()
-        return _keep_tls(url, _SyncHttpxCall(self._state, route, request).run())
+        response = _SyncHttpxCall(self._state, route, request).run()
+        return _keep_tls(url, response) if scheme == "https" else response
 
     def close(self) -> None:
         """Close all connections."""
@@ -424,16 +433,17 @@ class AsyncHttpxTransport(_AnyTransport):
         """
         if not isinstance(request, self._library.module.Request):
             return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
-        url = request.url
-        route = await self._router.find_async(url.host, url.port, url.scheme)
+        url, scheme = request.url, request.url.scheme
+        route = await self._router.find_async(url.host, url.port, scheme)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
         for pool in self._pools.take_unused():
             await pool.aclose()
-        return _keep_tls(url, await self._call(route, request))
+        response = await self._call(route, request)
+        return _keep_tls(url, response) if scheme == "https" else response
 
-    async def _call(self, route: Route, request: Any) -> Any:
-        return await AsyncHttpxCall(self._state, route, request).run()
+    def _call(self, route: Route, request: Any) -> Awaitable[Any]:
+        return AsyncHttpxCall(self._state, route, request).run()
 
     async def aclose(self) -> None:
         """Close all connections."""

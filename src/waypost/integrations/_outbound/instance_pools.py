@@ -29,17 +29,20 @@ class InstancePools(Generic[_P]):
     def __init__(self, make: Callable[[Instance], _P]) -> None:
         self._make = make
         self._pools: dict[tuple[LiveService, Endpoint, str, str, int, bool], _P] = {}
+        self._latest: dict[tuple[Endpoint, str], tuple[Instance, _P]] = {}
+        """The pool for each endpoint's current registration, which is cheaper to look up."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
 
     def of(self, service: LiveService, endpoint: Endpoint, name: str = "") -> _P:
         instance = endpoint.record.instance
+        latest = self._latest.get((endpoint, name))
+        if latest is not None and latest[0] is instance:
+            return latest[1]
         key = service, endpoint, name, instance.host, instance.port, declares_tls(instance)
-        pool = self._pools.get(key)
-        if pool is None:
-            with self._lock:
-                pool = self._pools[key] if key in self._pools else self._make(instance)
-                self._pools[key] = pool
+        with self._lock:
+            pool = self._pools[key] if key in self._pools else self._make(instance)
+            self._pools[key], self._latest[endpoint, name] = pool, (instance, pool)
         return pool
 
     def take_unused(self) -> Sequence[_P]:
@@ -48,11 +51,12 @@ class InstancePools(Generic[_P]):
             return ()
         self._sweeps_s = monotonic() + SWEEP_S
         with self._lock:
+            self._latest = {}
             return [self._pools.pop(key) for key in list(self._pools) if _has_left(*key[:2])]
 
     def take_all(self) -> Sequence[_P]:
         with self._lock:
-            pools, self._pools = self._pools, {}
+            pools, self._pools, self._latest = self._pools, {}, {}
         return list(pools.values())
 
 

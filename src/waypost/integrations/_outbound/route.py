@@ -8,6 +8,7 @@ Sources: Finagle's ``RetryBudget``, and Dean and Barroso, The Tail at Scale (CAC
 
 import socket
 from collections import deque
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -15,6 +16,7 @@ from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import client_loop_of
 from waypost.balance import Outcome
 from waypost.errors import WaypostError
+from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 from waypost.integrations._outbound.tls import TlsPicker
 
@@ -92,6 +94,13 @@ class Route:
         if host and not self.service.records:
             self.is_host = is_machine(host)
         self.looks_again_s = float("inf") if self.is_host else monotonic() + LOOKUP_LASTS_S
+
+    async def catch_up(self, patience_s: float = 0.0) -> None:
+        """Wait for ``LiveService.catch_up``, on asyncio or on Trio."""
+        if any_loop.asyncio_loop() is not None:
+            await self.service.catch_up(patience_s)
+        else:
+            await any_loop.to_thread(partial(self.service.catch_up_blocking, patience_s))
 
     def age(self, now_s: float) -> None:
         self.service.idle_s = 0.0

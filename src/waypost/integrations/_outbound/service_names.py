@@ -63,19 +63,26 @@ class ServiceNames(ABC):
     def find(self, host: str, port: int | None = None, scheme: str = "http") -> Route | None:
         """Return the route for the parts of a URL, or None if the URL does not name a service.
 
-        The first call for a host blocks until the registry has responded.
+        This method blocks until the registry has responded if it is the first call for a host, or
+        the first after a pause of the process.
         """
-        if port is None and (route := self.routes.get(host)):
-            return route
-        found = self._find_cached(host, port, scheme)
-        return found() if callable(found) else found
+        if port is not None or (route := self.routes.get(host)) is None:
+            found = self._find_cached(host, port, scheme)
+            route = found() if callable(found) else found
+        if route is not None and route.service.must_catch_up():
+            route.service.catch_up_blocking()
+        return route
 
     async def find_async(
         self, host: str, port: int | None = None, scheme: str = "http"
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
-        found = self._find_cached(host, port, scheme)
-        return await any_loop.to_thread(found) if callable(found) else found
+        if port is not None or (route := self.routes.get(host)) is None:
+            found = self._find_cached(host, port, scheme)
+            route = await any_loop.to_thread(found) if callable(found) else found
+        if route is not None and route.service.must_catch_up():
+            await route.catch_up()
+        return route
 
     def _find_cached(
         self, host: str, port: int | None, scheme: str

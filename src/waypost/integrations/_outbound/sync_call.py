@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
+from waypost.integrations._call_target import MISDIRECTED
 from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
 
 SENT_AT_ONCE_BYTES: Final = 16_384
@@ -131,6 +132,10 @@ class SyncCall(HedgedCall[_R]):
         while True:
             try:
                 response = self.send(started.endpoint, limit_s)
+                is_misdirected = getattr(response, self.status_field, 0) == MISDIRECTED
+                if is_misdirected and (rejection := self.rejection_in(started, response)):
+                    self.discard(response)
+                    raise rejection
             except BaseException as error:  # noqa: BLE001
                 if (
                     self._hedge
@@ -139,7 +144,11 @@ class SyncCall(HedgedCall[_R]):
                 ):
                     self.end_lost(started)
                     raise LostRace from None
-                if (following := self.after_error(started, error)) is None:
+                following = self.after_error(started, error)
+                if following is None and self.may_be_outdated:
+                    self.route.service.catch_up_blocking(self.ends_s - monotonic())
+                    following = self.after_catching_up()
+                if following is None:
                     return self.give_up(error)
             else:
                 if is_hedge:

@@ -2,20 +2,25 @@
 
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, TypeVar
+from types import NoneType
+from typing import Any, Final, TypeVar
 
 from urllib3 import Timeout, exceptions
+from urllib3.connection import HTTPConnection
 
 from waypost.balance import Outcome
+from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter
-from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
+from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.urllib3_connections import connecting, is_unsent
+from waypost.integrations._outbound.urllib3_connections import attempt, is_unsent, mark_unsent
+from waypost.model import Instance
 
+_WHOLE_BODIES: Final = (bytes, str, NoneType)
 _R = TypeVar("_R")
 
 
@@ -31,8 +36,8 @@ class Urllib3Call(SyncCall[_R]):
     ) -> None:
         # A generator or file body can only be read once, so a retry would silently send an empty
         # body.
-        is_idempotent = isinstance(body, bytes | str | None) and router.may_repeat(
-            method, target, headers
+        is_idempotent = isinstance(body, _WHOLE_BODIES) and (
+            method in IDEMPOTENT_METHODS or router.may_repeat(method, target, headers)
         )
         self._parts = method, target, headers, body
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
@@ -66,7 +71,7 @@ class Urllib3Call(SyncCall[_R]):
 
     def classify(self, error: Exception) -> Outcome:
         error = self.cause(error)
-        if not self.tried or is_unsent(error, id(self)):
+        if is_unsent(error, id(self)):
             return "failed_before_sending"
         failures = exceptions.ProtocolError, exceptions.SSLError, exceptions.ReadTimeoutError
         return "failed_after_sending" if isinstance(error, failures) else "client_error"
@@ -74,21 +79,34 @@ class Urllib3Call(SyncCall[_R]):
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(self.cause(error), exceptions.ReadTimeoutError)
 
+    def can_resend(self) -> bool:
+        return isinstance(self._parts[3], _WHOLE_BODIES)
+
+    def unreachable(self, why: str) -> Exception:
+        """Build urllib3's error for a call that reached no instance."""
+        error = exceptions.NewConnectionError(HTTPConnection(self.route.service.name), why)
+        mark_unsent(error, id(self))
+        return error
+
     def has_open_body(self, response: _R) -> bool:
         return urllib3_body.is_open(self.raw(response))
 
     def follow(self, response: _R, body: OpenBody) -> None:
         urllib3_body.follow(self.raw(response), body)
 
-    def timeout(self, given: Any, limit_s: float) -> Timeout:
-        """Build a timeout from a number, None, a (connect, read) pair or a ``Timeout``."""
+    def prepare(self, instance: Instance, given: Any, limit_s: float) -> Timeout:
+        """Pass an attempt's settings to its connection, and return its timeout.
+
+        ``given`` is a number, None, a (connect, read) pair or a ``Timeout``.
+        """
         total = None
         if isinstance(given, Timeout):
             total, given = given.total, given.clone()
             given.total = None
             given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
         connect, read = given if hasattr(given, "__len__") else (given, given)
-        connecting.set((id(self), self.connect_s))
+        target = target_of(instance.service, instance.host, instance.port)
+        attempt.set((id(self), self.connect_s, target))
         return _timeout(total, connect, read, limit_s)
 
 

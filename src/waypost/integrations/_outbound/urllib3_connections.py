@@ -1,8 +1,8 @@
 """The connections from urllib3 and requests to instances.
 
-They differ from urllib3's own in four ways: the connect timeout can be shortened without affecting
-uploads, errors before the request are marked, the rule in ``reuse`` applies, and they wait in
-slices for hedging (see ``sync_call``).
+They differ from urllib3's own in five ways: the connect timeout can be shortened without affecting
+uploads, errors before the request are marked, requests name their target, the rule in ``reuse``
+applies, and they wait in slices for hedging (see ``sync_call``).
 """
 
 import http.client
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
+from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.library_changes import warn_of_missing
 from waypost.integrations._outbound.reuse import reuse_of
@@ -25,10 +26,11 @@ from waypost.integrations._outbound.sync_call import (
     wait,
 )
 
-connecting: Final = ContextVar[tuple[int, float]]("waypost_connecting", default=(0, inf))
-"""The id of the current call, and the time limit for its connection, including the TLS handshake.
+attempt: Final = ContextVar[tuple[int, float, str]]("waypost_attempt", default=(0, inf, ""))
+"""The id of the current call, the time limit for its connection, and its target.
 
-urllib3's connect timeout also applies while the request body is sent, so it cannot be shortened.
+The limit includes the TLS handshake. urllib3's connect timeout also applies while the request body
+is sent, so it cannot be shortened.
 """
 _UNSENT: Final = "waypost_unsent_by"
 _WITHOUT_CONNECTIONS: Final = (
@@ -41,6 +43,11 @@ if TYPE_CHECKING:
 else:
     _Base = object
     _pooled = connectionpool  # During a cassette, vcrpy replaces the classes in ``connection``.
+
+
+def mark_unsent(error: Exception, call_id: int) -> None:
+    """Record that no application has seen the request of the call that raised an error."""
+    setattr(error, _UNSENT, call_id)
 
 
 def is_unsent(error: object, call_id: int) -> bool:
@@ -69,16 +76,21 @@ class _InstanceConnection(_Base):
     def connect(self) -> None:
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
-        call_id, limit_s = connecting.get()
+        call_id, limit_s, _ = attempt.get()
         self.timeout = shorter(timeout_s, limit_s)
         try:
             super().connect()
         except Exception as error:
-            setattr(error, _UNSENT, call_id)
+            mark_unsent(error, call_id)
             raise
         finally:
             self.timeout = timeout_s
         self.sock.settimeout(timeout_s)
+
+    def endheaders(self, *arguments: Any, **options: Any) -> None:
+        # The caller's headers are shared with a hedge, and copying them would take longer.
+        http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get()[2])
+        super().endheaders(*arguments, **options)
 
     def send(self, data: Any) -> None:
         if (side := current_side.get()) is None:

@@ -15,6 +15,7 @@ from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint, Outcome
 from waypost.balance.outcome import outcome_of_grpc_code
+from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
@@ -33,6 +34,7 @@ Each poll only reads local memory, so frequent polling is cheap.
 _NO_SIDE_EFFECTS: Final = 1
 """The ``idempotency_level`` of a method that only reads."""
 Options = Sequence[tuple[str, Any]]
+_USER_AGENT: Final = "grpc.secondary_user_agent"
 _PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
 _PUSHBACK_S_MAX: Final = 10.0
@@ -98,10 +100,13 @@ class NamedChannel:
             own: dict[str, Any] = {
                 "grpc.ssl_target_name_override" if uses_tls else "grpc.default_authority": authority
             }
+            agent = dict(options).get(_USER_AGENT, "")
+            called = target_of(instance.service, instance.host, instance.port)
+            named = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
             if len(self.router.route_to(self.name).service.pool.endpoints) > 1:
                 # Despite its name, this option is the connect timeout. The default is 20 seconds.
                 own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
-            arguments = more | {"options": list((settings | own | dict(options)).items())}
+            arguments = more | {"options": list((settings | own | dict(options) | named).items())}
             if not uses_tls:
                 return SubChannel(api.insecure_channel(target, **arguments))
             secure = credentials or grpc.ssl_channel_credentials()
@@ -234,12 +239,16 @@ class GrpcCall(BalancedCall[Any]):
         self._first_limit_s = self.limit_s()
 
     def note_error(self, error: Any, endpoint: Endpoint) -> None:
-        """Record whether a gRPC error means that the request was never sent.
+        """Record whether a gRPC error means that no servicer has seen the request.
 
         The status code does not indicate this, so the error message is checked for a connection
         failure. A server could return the same message if one of its downstream calls failed, so
         the message is trusted only if the subchannel is disconnected.
         """
+        instance = endpoint.record.instance
+        rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
+        if rejection in map(tuple, error.trailing_metadata() or ()):
+            self._unsent_error = error
         if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
             self.not_before_s = max(self.not_before_s, monotonic() + pushback_s)
         channel = self.method.channel.subs.of(self.route.service, endpoint).channel

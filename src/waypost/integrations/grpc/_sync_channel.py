@@ -227,7 +227,7 @@ class _SyncMethod(NamedMethod):
         options: dict[str, Any],
     ) -> _SyncGrpcCall:
         channel = self.channel
-        route = channel.router.routes.get(channel.host) or channel.router.find(channel.host)
+        route = channel.router.find(channel.host)
         assert route is not None
         for sub in channel.subs.take_unused():
             sub.channel.close()

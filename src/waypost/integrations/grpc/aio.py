@@ -97,7 +97,9 @@ async def _run(
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
     router, host = method.channel.router, method.channel.host
-    route = router.routes.get(host) or await router.find_async(host)
+    route = router.routes.get(host)
+    if route is None or route.service.must_catch_up():
+        route = await router.find_async(host)
     assert route is not None
     for sub in method.channel.subs.take_unused():
         await sub.channel.close()

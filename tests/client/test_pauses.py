@@ -1,0 +1,183 @@
+"""A client refreshes its views after a pause, and waits only briefly for the registry.
+
+A sleeping machine is imitated: the wall clock jumps, and the packets sent meanwhile are lost.
+tests/system/processes/test_frozen_consumers.py freezes real processes.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Any
+
+import pytest
+from tests.integrations.callers import caller
+from tests.integrations.replicas import replicas
+
+import waypost
+from waypost._client import pauses, service
+from waypost._client.registry import core_of
+
+
+class Laptop:
+    """A client whose connections to the registry pass through a relay."""
+
+    client: waypost.Registry
+    server: asyncio.Server
+
+    def __init__(self, target: str) -> None:
+        self._target = target.split(":")
+        self.slept_s = 0.0
+        self.is_offline = False
+        self.delay_s = 0.0
+        self.connections: list[asyncio.Task[Any]] = []
+        self._dead: set[object] = set()
+
+    def drop_connections(self) -> None:
+        """Lose all further data of the open connections, as an expired NAT mapping does."""
+        self._dead.update(self.connections)
+
+    async def relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+            while data := await source.read(65_536):
+                if task not in self._dead and not self.is_offline:
+                    await asyncio.sleep(self.delay_s)
+                    sink.write(data)
+
+        self.connections.append(task := asyncio.current_task())
+        with closing(writer), suppress(OSError, asyncio.CancelledError):
+            back, onward = await asyncio.open_connection(*self._target)
+            with closing(onward):
+                await asyncio.gather(copy(reader, onward), copy(back, writer))
+
+    async def move(self, port: int) -> None:
+        """Replace the only instance of "orders" with one that has the same id."""
+        async with waypost.connect(":".join(self._target), cache_dir=None) as provider:
+            await provider.register("orders", host="127.0.0.1", port=port, id="o", ttl=0)
+
+
+@asynccontextmanager
+async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
+    async with waypost.testing.registry() as registry:
+        made = Laptop(registry.address)
+        for module in (pauses, service):
+            monkeypatch.setattr(module, "time", lambda: time.time() + made.slept_s)
+        made.server = await asyncio.start_server(made.relay, "127.0.0.1", 0)
+        relayed = f"127.0.0.1:{made.server.sockets[0].getsockname()[1]}"
+        try:
+            async with waypost.connect(relayed, cache_dir=None, timeout=60) as made.client:
+                await made.move(port)
+                await made.client.service("orders").ready()
+                yield made
+        finally:
+            made.server.close()
+            for task in made.connections:
+                task.cancel()
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let calls wait for as long as a busy machine needs, and forever for a silent registry."""
+    monkeypatch.setattr(pauses, "WAIT_S", 600)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("use", ["pick", "records", "instances", "call"])
+async def test_view_is_current_after_sleep(monkeypatch: pytest.MonkeyPatch, use: str) -> None:
+    async with laptop(monkeypatch) as machine:
+        orders = machine.client.service("orders")
+        machine.drop_connections()
+        await machine.move(2)
+        machine.slept_s = 3_600
+
+        if use == "call":
+            async with orders.call() as instance:
+                assert instance.port == 2
+        else:  # These block, and the relay needs the event loop.
+            seen = await asyncio.to_thread(
+                orders.pick if use == "pick" else lambda: getattr(orders, use)
+            )
+            assert "port=2" in repr(seen)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("name", ["httpx", "httpx async", "requests", "urllib3", "aiohttp"])
+async def test_first_post_after_sleep_goes_to_the_new_instance(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async with (
+        replicas(count=2) as servers,
+        laptop(monkeypatch, servers.ports[0]) as machine,
+        caller(name, waypost.Balancer(machine.client)) as call,
+    ):
+        await call("POST", "http://orders/")
+        machine.drop_connections()
+        await machine.move(servers.ports[1])
+        machine.slept_s = 3_600
+
+        await call("POST", "http://orders/")
+
+        assert servers.requests == servers.ports
+
+
+@pytest.mark.parametrize("name", ["httpx", "httpx async"])
+async def test_call_that_reaches_no_instance_waits_for_the_refresh(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    async with (
+        replicas(count=1, dead=1) as servers,
+        laptop(monkeypatch, servers.ports[1]) as machine,
+        caller(name, waypost.Balancer(machine.client)) as call,
+    ):
+        machine.drop_connections()
+        await machine.move(servers.ports[0])
+        machine.slept_s = 3_600
+
+        assert (await call("POST", "http://orders/")).status == 200
+
+
+@pytest.mark.usefixtures("patient")
+async def test_old_view_is_used_if_the_registry_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with laptop(monkeypatch) as machine:
+        machine.server.close()
+        machine.drop_connections()
+        machine.slept_s = 3_600
+
+        await (orders := machine.client.service("orders")).ready()
+
+        assert (orders.pick().port, orders.source) == (1, "cache")
+
+
+async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with laptop(monkeypatch) as machine:
+        machine.is_offline = True
+        machine.slept_s = 3_600
+
+        await (orders := machine.client.service("orders")).ready()
+
+        assert orders.pick().port == 1
+        assert not core_of(machine.client).pauses._refresh.done()
+
+
+@pytest.mark.usefixtures("patient")
+async def test_surviving_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pauses, "DEAD_AFTER_S", 60)
+    async with laptop(monkeypatch) as machine:
+        machine.delay_s = 0.05
+        await machine.move(2)
+        machine.slept_s = 3_600
+
+        await (orders := machine.client.service("orders")).ready()
+
+        assert (orders.pick().port, len(machine.connections)) == (2, 1)
+
+
+async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pauses, "PAUSE_S", 600)
+    async with laptop(monkeypatch) as machine:
+        machine.slept_s = 2 * pauses.QUIET_S
+
+        await machine.client.service("orders").ready()
+
+        assert core_of(machine.client).pauses._refresh is None

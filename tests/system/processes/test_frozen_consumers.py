@@ -1,0 +1,113 @@
+"""Consumers are frozen while every service moves to the port of another one.
+
+Run as a program, this module is a consumer. For each line of service names on its standard input,
+it sends one POST to each service, and prints the responses.
+"""
+
+import asyncio
+import json
+import signal
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvicorn
+from benchmarks.servers import free_ports, ours
+
+import waypost
+from tests.integrations.callers import CALLERS, caller
+from tests.integrations.replicas import until
+
+SERVICES = [f"service-{number}" for number in range(12)]
+FROZEN_S = [0] * 9 + [2, 5, 9]
+"""The shortest freeze of each round, which also lasts until all services have moved.
+
+The last three exceed the limits after which a client reads its socket first, asks the registry, and
+has lost its connection.
+"""
+
+
+@asynccontextmanager
+async def serving(name: str, port: int, registry: str, strays: list[str]) -> AsyncIterator[None]:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] == "http":
+            if (wanted := (await receive())["body"].decode()) != name:
+                strays.append(f"{name} received a call for {wanted}")
+            await send({"type": "http.response.start", "status": 200, "headers": []})
+            await send({"type": "http.response.body", "body": name.encode()})
+
+    hooked = waypost.asgi.registered(app, name, registry=registry, port=port)
+    server: Any = uvicorn.Server(uvicorn.Config(hooked, port=port, log_config=None, ws="none"))
+    server.capture_signals = nullcontext
+    task = asyncio.create_task(server.serve())
+    try:
+        yield
+    finally:
+        server.should_exit = True
+        await task
+
+
+async def post_to_all(consumer: asyncio.subprocess.Process) -> list[str]:
+    """Thaw a consumer with a request already waiting, and freeze it again after the response."""
+    assert consumer.stdin is not None
+    assert consumer.stdout is not None
+    consumer.stdin.write(f"{' '.join(SERVICES)}\n".encode())
+    consumer.send_signal(signal.SIGCONT)
+    responses: list[str] = json.loads(await consumer.stdout.readline())
+    consumer.send_signal(signal.SIGSTOP)
+    return responses
+
+
+@pytest.mark.timeout(400)
+async def test_thousand_posts_after_a_thaw_reach_their_services(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    ports, strays, results = free_ports(len(SERVICES)), list[str](), Counter[str]()
+    async with AsyncExitStack() as stack:
+        address = stack.enter_context(ours()).native
+        registry = await stack.enter_async_context(waypost.connect(address, timeout=60))
+        views = [registry.service(name) for name in SERVICES]
+        consumers: list[asyncio.subprocess.Process] = []
+        for name in CALLERS:
+            command = sys.executable, "-m", "tests.system.processes.test_frozen_consumers"
+            pipes: Any = dict.fromkeys(("stdin", "stdout"), asyncio.subprocess.PIPE)
+            consumers.append(await asyncio.create_subprocess_exec(*command, name, address, **pipes))
+            stack.push_async_callback(consumers[-1].communicate)
+            stack.callback(consumers[-1].kill)
+
+        for frozen_s in [None, *FROZEN_S]:
+            ports.append(ports.pop(0))
+            async with AsyncExitStack() as servers:
+                for name, port in zip(SERVICES, ports, strict=True):
+                    await servers.enter_async_context(serving(name, port, address, strays))
+                wanted = [[port] for port in ports]
+                await until(lambda: [[i.port for i in v.instances] for v in views] == wanted)  # noqa: B023
+                await asyncio.sleep(frozen_s or 0)
+                for responses in await asyncio.gather(*map(post_to_all, consumers)):
+                    for name, response in zip(SERVICES, responses, strict=True):
+                        if frozen_s is not None:
+                            results["right" if response == name else response] += 1
+
+    assert strays == []
+    assert results == {"right": 1_008}
+
+
+async def consume(library: str, address: str) -> None:
+    async def post(name: str) -> str:
+        try:
+            return (await call("POST", f"http://{name}/", name.encode())).text
+        except Exception as error:
+            return f"{library}: {error!r}"
+
+    async with caller(library, waypost.Balancer(address)) as call:
+        while names := (await asyncio.to_thread(sys.stdin.readline)).split():
+            print(json.dumps(await asyncio.gather(*map(post, names))), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(consume(*sys.argv[1:]))
