@@ -90,10 +90,10 @@ class _HookedFunction(AppWrapper):
         await self._measured(scope, receive, send)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _HookedFunction, (self._app, self._server)
+        return _HookedFunction, (self._picklable_app(), self._server)
 
 
-def _hook_object(app: Any, server: AsyncServer) -> None:
+def _hook_object(app: object, server: AsyncServer) -> None:
     base: Any = type(app)
 
     async def call_app(scope: Any, receive: Any, send: Any) -> None:

@@ -103,7 +103,7 @@ class _HookedWsgi(MeasuredWsgi):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The application is state and not an argument, because it may refer to this wrapper.
-        return _HookedWsgi, (None, self._service, self._options), {"_app": self._app}
+        return _HookedWsgi, (None, self._service, self._options), {"_app": self._picklable_app()}
 
 
 def _meter_for(name: str, options: HookOptions) -> LoadMeter:

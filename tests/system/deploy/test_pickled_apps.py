@@ -6,6 +6,7 @@ from tests.integrations.replicas import until
 from tests.system.deploy.fleet import START_TIMEOUT_S, empty_fleet
 
 APPS = """
+import os, waypost
 from shop.asgi import app as inner
 
 class Object:
@@ -21,6 +22,9 @@ async def function(*args):
 def wsgi(environ, start_response):
     start_response("200 OK", [])
     return []
+
+if os.environ["CASE"] == "function":
+    function = waypost.asgi.registered(function, "orders")
 """
 PICKLE = """
 import os, pickle, sys, apps, sanic, waypost
@@ -41,7 +45,7 @@ CASES = {
         'waypost.asgi.registered(waypost.asgi.registered(apps.Object(), "orders"), "shop")',
         UVICORN,
     ),
-    "function": ('waypost.asgi.registered(apps.function, "orders")', UVICORN),
+    "function": ("apps.function", UVICORN),
     "sanic": ("sanic_app()", UVICORN),
     "wsgi": (
         'waypost.wsgi.registered(apps.wsgi, "orders")',
@@ -57,6 +61,7 @@ async def test_unpickled_application_registers(case: str) -> None:
         (fleet.folder / "apps.py").write_text(APPS)
         (fleet.folder / "driver.py").write_text(PICKLE.format(hooked=hooked))
         (fleet.folder / "copied.py").write_text(UNPICKLE)
+        fleet.environment["CASE"] = case
         fleet.spawn(fleet.ports[0])
 
         await until(lambda: fleet.serving == fleet.ports, START_TIMEOUT_S)

@@ -7,6 +7,7 @@ Otherwise, the server may reset the connection, and the client would never see t
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
 from typing import Any
@@ -63,6 +64,20 @@ class AppWrapper:
             super().__setattr__(name, value)
         else:
             setattr(self._app, name, value)
+
+    def _picklable_app(self) -> Any:
+        """Return the application, renamed if it is a function whose name a wrapper has taken.
+
+        Pickle finds a function by its name, which ``app = registered(app, ...)`` gives away.
+        """
+        if inspect.isfunction(app := self._app):
+            name = app.__qualname__
+            holder = getattr(sys.modules.get(app.__module__), name, None)
+            while isinstance(holder, AppWrapper):
+                holder, name = holder._app, f"{name}._app"
+            if holder is app:
+                self._app.__qualname__ = name
+        return self._app
 
 
 class _MeasuredApp(AppWrapper):

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import signal
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, Unpack
 
 import grpc
@@ -49,14 +50,14 @@ async def serve(
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
-    handlers = ExitStack()
+    handlers, stop_soon = ExitStack(), partial(loop.call_soon_threadsafe, stopping.set)
     with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
         for number in signals.STOP:
             try:
                 loop.add_signal_handler(number, stopping.set)
                 handlers.callback(loop.remove_signal_handler, number)
             except NotImplementedError:  # The event loops of Windows have no signal handlers.
-                previous = signal.signal(number, lambda *_: loop.call_soon_threadsafe(stopping.set))
+                previous = signal.signal(number, lambda _, __: stop_soon())
                 handlers.callback(signal.signal, number, previous)
     ended = asyncio.ensure_future(server.wait_for_termination())
     ended.add_done_callback(lambda _: stopping.set())
