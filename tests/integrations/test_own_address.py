@@ -172,7 +172,7 @@ def test_script_with_a_grpc_server_is_not_reported(monkeypatch: pytest.MonkeyPat
     server.start()
     try:
         assert AddressSearch(None, "orders")() == ""
-        assert str(address[1]) in str(AddressSearch(None, "orders", None, "started")())
+        assert "port=" in str(AddressSearch(None, "orders", None, "started")())
     finally:
         server.stop(0).wait()
 

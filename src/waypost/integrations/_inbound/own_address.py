@@ -181,9 +181,7 @@ class AddressSearch:
 
     def _why_missing(self) -> str:
         ports = {
-            port
-            for (_, port), reply in self._replies.items()
-            if port and (self._is_server or reply != "other protocol")
+            port for (_, port), reply in self._replies.items() if port and reply != "other protocol"
         }
         if ports:
             return (
@@ -195,11 +193,11 @@ class AddressSearch:
             return ""
         if self._port is None:
             return (
-                "this process has no listening TCP socket. If another process accepts its "
-                "requests, pass the port of that process with port=."
+                "this process has no TCP socket that accepts HTTP/1.1. If it is served through "
+                "another process or protocol, pass the port that consumers use with port=."
             )
         return (
-            f"this process has no listening socket, and receives no requests from port "
+            f"this process has no HTTP socket, and receives no requests from port "
             f"{self._port}. Start the server or its proxy, or correct port=."
         )
 
