@@ -20,7 +20,6 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache, lru_cache
-from importlib import import_module
 from pathlib import Path
 from time import monotonic
 from typing import Final
@@ -74,14 +73,18 @@ def has_unaccepted_connections() -> bool:
 
 def _windows_addresses() -> set[SocketAddress]:
     try:
-        psutil = import_module("psutil")
+        import psutil  # type: ignore[import-untyped]
     except ImportError as error:
         raise OSError(f"psutil cannot be imported ({error})") from error
-    table = [each for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
-    own = {(each.laddr.ip, each.laddr.port) for each in table if each.pid == os.getpid()}
+    table = [
+        (each.pid, (each.laddr.ip, each.laddr.port))
+        for each in psutil.net_connections("tcp")
+        if each.status == psutil.CONN_LISTEN and each.laddr
+    ]
+    own = {address for pid, address in table if pid == os.getpid()}
     # Windows attributes the socket of a worker to the parent that shared it. Wine names no owner.
     owners = (0, parent.pid) if (parent := multiprocessing.parent_process()) else (0,)
-    unclear = frozenset((each.laddr.ip, each.laddr.port) for each in table if each.pid in owners)
+    unclear = frozenset(address for pid, address in table if pid in owners)
     return own | _with_socket_object(unclear, monotonic() // _RESCAN_S) if unclear else own
 
 
