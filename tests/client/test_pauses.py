@@ -5,6 +5,7 @@ tests/system/processes/test_frozen_consumers.py freezes real processes.
 """
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -17,6 +18,7 @@ from tests.integrations.replicas import replicas
 import waypost
 from waypost._client import pauses, service
 from waypost._client.registry import core_of
+from waypost._client.thread import client_loop_of
 
 
 class Laptop:
@@ -181,3 +183,31 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
         await machine.client.service("orders").ready()
 
         assert core_of(machine.client).pauses._refresh is None
+
+
+async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    async with laptop(monkeypatch) as machine:
+        machine.is_offline, machine.slept_s = True, 3_600
+        await (orders := machine.client.service("orders")).ready()
+        monkeypatch.setattr(pauses, "WAIT_S", 600)
+        machine.slept_s *= 2
+
+        await orders.ready()
+
+        assert not core_of(machine.client).pauses._refresh.done()
+
+
+async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pauses, "WAIT_S", 0)
+    monkeypatch.setattr(pauses, "_STUCK_S", 0.05)
+    async with laptop(monkeypatch) as machine:
+        orders, log_handlers_lock = machine.client.service("orders"), threading.Lock()
+        with log_handlers_lock:
+            client_loop_of(machine.client).soon(log_handlers_lock.acquire)
+            machine.slept_s = 3_600
+            assert orders.pick().port == 1
+            machine.slept_s *= 2
+            await orders.ready()

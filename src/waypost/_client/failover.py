@@ -138,7 +138,7 @@ class Failover:
     def forget_failures(self) -> None:
         """Start with a new first round, because the process was paused.
 
-        The next lost connection is no failure, because ``lived_ms`` may not include the pause.
+        The next lost connection does not count as a failure, as ``lived_ms`` may omit the pause.
         """
         self._failures, self._was_paused = 0, True
 

@@ -1,7 +1,7 @@
 """Brings a client's views up to date after its process was paused.
 
 Serverless platforms freeze a process between requests, and laptops sleep. The application then
-resumes before the client has learned what changed, and would call addresses of the past. Two checks
+resumes before the client has learned what changed, and would call outdated addresses. Two checks
 prevent that:
 
 - If no view was used for ``QUIET_S``, the next use first lets the client loop process the changes
@@ -10,7 +10,7 @@ prevent that:
   then waits briefly for a round trip to the registry, on a new connection if necessary.
 
 Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
-and in a paused virtual machine. Setting the wall clock only causes one needless round trip.
+and in a paused virtual machine. A change of the wall clock is treated as a pause.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from waypost._client.live_views import LiveViews
 from waypost.errors import Unavailable, WaypostError
 
 QUIET_S: Final = 1.0
-"""The time between two uses of the views from which the process may have been paused.
+"""The idle time after which the next use of a view checks for a pause.
 
 The check takes about 0.1 ms, so a busy process never pays for it, and a quiet one hardly notices.
 """
@@ -42,9 +42,10 @@ It allows for a late timer, and is shorter than the 5 seconds for which a drain 
 WAIT_S: Final = 1.0
 """How long calls wait for the registry after a pause. It allows for a new TLS connection."""
 OUTAGE_WAIT_S: Final = 0.2
-"""The same wait if the registry did not respond after the previous pause either.
+"""How long calls wait if the registry did not respond after the previous pause.
 
-A serverless function is paused before every request, so an outage must not cost it ``WAIT_S``.
+A serverless function is paused before every request, so an outage must not cost it ``WAIT_S``. The
+time still allows for a new connection within a data center.
 """
 DEAD_AFTER_S: Final = 0.3
 """How long a connection may stay silent after a pause that outlasted the node's deadline.
@@ -53,7 +54,16 @@ The node has probably closed the connection, but a NAT gateway may drop the pack
 The time exceeds most round trips, and leaves most of ``WAIT_S`` for a new connection.
 """
 _PRECISION_S: Final = 0.25
-"""The shortest time between two updates of the timer, which keeps incoming data cheap."""
+"""The shortest time between two updates of the timer, which keeps incoming data cheap.
+
+It is a small part of the second by which ``PAUSE_S`` exceeds ``WAKE_S``.
+"""
+_STUCK_S: Final = 1.0
+"""How much longer than the registry a caller waits for the client loop.
+
+The loop may be blocked, for example by a log handler whose lock the caller holds. The time covers
+the write to the disk cache, and a loop that is merely busy.
+"""
 
 
 class PauseDetector:
@@ -75,23 +85,29 @@ class PauseDetector:
         self._refresh: asyncio.Task[None] | None = None
         self._has_refreshed = True
         """Whether the latest refresh has reached the registry."""
+        self._is_outage = False
+        """Whether the refresh before the latest one did not reach the registry."""
         self._waits_until = 0.0
+
+    def limit_s(self, patience_s: float) -> float:
+        """Return the time after which a caller must stop waiting for ``catch_up``."""
+        return max(WAIT_S, min(patience_s, self._timeout_s)) + _STUCK_S
 
     async def catch_up(self, patience_s: float) -> None:
         """Wait until the views are as current as they would be without a pause.
 
         The wait for the registry ends ``WAIT_S`` after the pause. A call that would fail with the
-        old views can extend it to ``patience_s`` from now.
+        old views can extend it to ``patience_s`` from now, unless the registry is known to be down.
         """
         patient_until = self._loop.time() + min(patience_s, self._timeout_s)
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
         while self._refresh is not None and not self._refresh.done():
-            if (left_s := max(self._waits_until, patient_until) - self._loop.time()) <= 0:
+            until = self._waits_until if self._is_outage else max(self._waits_until, patient_until)
+            if (left_s := until - self._loop.time()) <= 0:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
-        self.used_at = time()
 
     def note_running(self) -> None:
         """Record that the client loop is running, and start a refresh if it was paused."""
@@ -117,8 +133,8 @@ class PauseDetector:
 
     def _start_refresh(self, paused_s: float) -> None:
         self.on_pause()
-        self._waits_until = self._loop.time() + (WAIT_S if self._has_refreshed else OUTAGE_WAIT_S)
-        self._has_refreshed = False
+        self._is_outage, self._has_refreshed = not self._has_refreshed, False
+        self._waits_until = self._loop.time() + (OUTAGE_WAIT_S if self._is_outage else WAIT_S)
         if self._refresh is not None:
             self._refresh.cancel()
         self._refresh = self._loop.create_task(self._run_refresh(paused_s))

@@ -7,6 +7,7 @@ The client loop updates the view while other threads use it, so updates to the `
 An uncontended lock costs about 0.1 microseconds.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -224,7 +225,7 @@ class LiveService:
     async def _load(self) -> None:
         await self.live_view.ready(self._timeout_s)
         self.refresh()
-        await self._catch_up(0.0)
+        await self.catch_up()
 
     def must_catch_up(self) -> bool:
         """Return True if ``catch_up`` must precede the next pick."""
@@ -232,7 +233,7 @@ class LiveService:
         if self._has_caught_up and -QUIET_S < now - self._pauses.used_at < QUIET_S:
             self._pauses.used_at = now
             return False
-        return True
+        return self.is_ready
 
     def current(self) -> Self:
         """Return this service, after blocking until it has caught up if that is necessary."""
@@ -245,20 +246,26 @@ class LiveService:
 
         See ``PauseDetector.catch_up``.
         """
-        with suppress(Unavailable):  # A closed client keeps its last view.
-            await self._client_loop.run(self._catch_up(patience_s))
+        with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
+            async with asyncio.timeout(self._pauses.limit_s(patience_s)):
+                await self._client_loop.run(self._catch_up(patience_s))
+        self._note_caught_up()
 
     def catch_up_blocking(self, patience_s: float = 0.0) -> None:
         """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
         if not self._client_loop.is_here:
             with suppress(Unavailable):
-                self._client_loop.wait(self._catch_up(patience_s))
+                work = self._client_loop.submit(self._catch_up(patience_s))
+                work.wait(self._pauses.limit_s(patience_s))
+            self._note_caught_up()
 
     async def _catch_up(self, patience_s: float) -> None:
         await self._pauses.catch_up(patience_s)
         self.live_view.settle(at_any_cost=True)
         await self.live_view.stored()
-        self._has_caught_up = self.is_ready
+
+    def _note_caught_up(self) -> None:
+        self._has_caught_up, self._pauses.used_at = self.is_ready, time()
 
     def begin(
         self, endpoint: Endpoint, is_pinned: bool = False, is_timed: bool = True

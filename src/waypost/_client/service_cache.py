@@ -252,7 +252,7 @@ class ServiceCache:
             self._timer = loop.call_later(WRITE_AFTER_S, self._start_writing)
 
     async def flush_once(self, service: ServiceName) -> None:
-        """Write a service's pending entry now and wait briefly for it, unless that was done."""
+        """Write a service's first entry now, and wait up to ``FLUSH_S`` for the write."""
         if (
             service in self._flushed
             or service not in self._due

@@ -48,8 +48,11 @@ SEND_S: Final = 0.1
 That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock if a
 finalizer ends the call while its thread holds a lock that the loop needs.
 """
-FIRST_ATTEMPTS_MAX: Final = 5
-"""The number of failed attempts after which a first call is assumed to have ended."""
+FIRST_ATTEMPTS_MAX: Final = 10
+"""The number of failed attempts after which a first call is assumed to have ended.
+
+By default, no call makes more attempts.
+"""
 
 _Row = tuple[ServiceName, InstanceId, str, bool]
 _Key = tuple[ServiceName, InstanceId, str, bool, bool, int]
