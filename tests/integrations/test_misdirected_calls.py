@@ -18,9 +18,17 @@ import waypost
 from tests.integrations.callers import CALLERS, caller
 from tests.integrations.replicas import replicas
 from tests.integrations.test_grpc import call as call_grpc
+from waypost.integrations._inbound import target_check
+from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.target_check import HookedService, rejected_target
 
+CONNECTION_ERRORS = ("ConnectError", "ConnectionError", "MaxRetryError", "ClientConnectorError")
 NO_REGISTRY = "static:unused=127.0.0.1:1"
+
+
+@pytest.fixture(autouse=True)
+def no_other_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(target_check, "_hooks", set())
 
 
 @asynccontextmanager
@@ -65,9 +73,10 @@ async def test_post_for_another_service_is_retried(name: str) -> None:
 @pytest.mark.parametrize("name", CALLERS)
 async def test_rejection_by_the_last_instance_is_a_connection_error(name: str) -> None:
     async with hooked("billing") as (reused, stray), caller(name, orders_at(reused)) as call:
-        with pytest.raises(Exception, match=f"127.0.0.1:{reused} is not 'orders'"):
+        with pytest.raises(Exception, match=f"127.0.0.1:{reused} is not 'orders'") as raised:
             await call("POST", "http://orders/", b"1")
 
+    assert raised.typename in CONNECTION_ERRORS
     assert stray == []
 
 
@@ -160,7 +169,7 @@ def test_only_another_name_at_this_address_is_rejected(target: str, is_rejected:
     assert rejected_target(hook.service, target, 8000) == (target if is_rejected else "")
 
 
-def test_other_server_of_the_process_does_not_vouch_for_a_call() -> None:
+def test_call_for_another_server_in_the_process_is_rejected() -> None:
     own, other = HookedService("search", None, None), HookedService("stock", None, None)
     target = "stock@127.0.0.1:8000"
     own.is_started = True
@@ -169,8 +178,16 @@ def test_other_server_of_the_process_does_not_vouch_for_a_call() -> None:
     other.is_started = True
     assert not rejected_target("search", target, 8000)
 
-    other.note_port(8001)
+    other.socket = Listening("", 8001)
     assert rejected_target("search", target, 8000)
+
+
+def test_server_bound_to_one_address_accepts_a_target_at_another() -> None:
+    hook = HookedService("search", None, None)
+    hook.socket = Listening("127.0.0.1", 8000)
+
+    assert rejected_target("search", "gateway@127.0.0.1:8000", 8000)
+    assert not rejected_target("search", "gateway@127.0.0.2:8000", 8000)
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ import pytest
 import waypost
 from tests.integrations.callers import caller
 from tests.integrations.replicas import until
-from tests.system.deploy.fleet import COMMANDS, fleet
+from tests.system.deploy.fleet import COMMANDS, empty_fleet, fleet
 
 AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
 SERVERS = {
@@ -74,6 +74,19 @@ async def test_application_that_is_hooked_repeatedly_has_one_instance_per_name()
 
         for watch in (orders, billing):
             assert [(await anext(watch)).kind for _ in range(3)] == ["up", "changed", "down"]
+
+
+async def test_gunicorn_hook_and_application_hook_accept_each_others_calls() -> None:
+    async with empty_fleet("gunicorn billing:app --bind 127.0.0.1:8000", 1) as servers:
+        (servers.folder / "billing.py").write_text(
+            "import shop.wsgi, waypost\napp = waypost.wsgi.registered(shop.wsgi.app, 'billing')"
+        )
+        await servers.start(*servers.ports)
+        await until(lambda: servers.client.service("billing").instances)
+
+        async with caller("httpx", waypost.Balancer(servers.client)) as call:
+            for name in ("orders", "billing"):
+                assert (await call("GET", f"http://{name}/")).status == 200
 
 
 async def test_instance_is_critical_only_while_all_event_loops_are_blocked() -> None:

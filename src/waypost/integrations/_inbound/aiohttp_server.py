@@ -8,9 +8,18 @@ from aiohttp import web
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
+from waypost.integrations._inbound.own_address import (
+    PROBE_HEADER,
+    PROBE_PATH,
+    Listening,
+    is_probe_for,
+)
 from waypost.integrations._inbound.readiness import readiness_response
-from waypost.integrations._inbound.target_check import rejected_target, rejection_response
+from waypost.integrations._inbound.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
 
 
 def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
@@ -23,12 +32,9 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
             status, headers, body = readiness_response()
             return web.Response(status=status, headers=headers, body=body)
         if targets := request.headers.getall(TARGET_HEADER, None):
-            address = request.get_extra_info("sockname")
-            port = address[1] if isinstance(address, tuple) else None
+            port = Listening.at(request.get_extra_info("sockname") or "").port
             if target := rejected_target(service, targets[-1], port):
-                await request.release()  # The client may not read before it has sent the body.
-                headers, body = rejection_response(target)
-                return web.Response(status=MISDIRECTED, headers=headers, body=body)
+                return await _reject(request, target)
         measured = running[id(request.writer)] = MeasuredRequest(meter)
         try:
             response: web.StreamResponse = await handler(request)
@@ -53,6 +59,14 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
 
     app.middlewares.insert(0, middleware)
     app.on_response_prepare.append(prepared)
+
+
+async def _reject(request: web.Request, target: str) -> web.Response:
+    left = DISCARDED_BYTES_MAX
+    while left > 0 and (chunk := await request.content.readany()):
+        left -= len(chunk)
+    headers, body = rejection_response(target)
+    return web.Response(status=MISDIRECTED, headers=headers, body=body)
 
 
 def measured_factory(

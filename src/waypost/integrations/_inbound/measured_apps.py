@@ -1,8 +1,7 @@
 """ASGI and WSGI middleware that measures request load.
 
 The middleware also responds to the probe requests that ``own_address`` sends to find the server's
-port, and rejects calls that were meant for another service. It reads the body of such a call first.
-Otherwise, the server may reset the connection, and the client would never see the rejection.
+port, and rejects calls that were meant for another service.
 """
 
 import asyncio
@@ -23,14 +22,18 @@ from waypost.integrations._inbound.own_address import (
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
-from waypost.integrations._inbound.target_check import rejected_target, rejection_response
+from waypost.integrations._inbound.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
 
 Step = Callable[[], Awaitable[None]]
 
 _WSGI_PROBE_HEADER = "HTTP_" + PROBE_HEADER.upper().replace("-", "_")
 _WSGI_TARGET_HEADER = "HTTP_" + TARGET_HEADER.upper().replace("-", "_")
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
-_DISCARDED_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
@@ -125,7 +128,8 @@ def _reject_wsgi(
     # A read beyond the end of the body may block, unless the server promises otherwise.
     length = environ.get("CONTENT_LENGTH") or ""
     left = int(length) if length.isdecimal() else inf if environ.get("wsgi.input_terminated") else 0
-    while left and (chunk := environ["wsgi.input"].read(min(left, _DISCARDED_BYTES))):
+    left = min(left, DISCARDED_BYTES_MAX)
+    while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
         left -= len(chunk)
     headers, text = rejection_response(target)
     start_response(f"{MISDIRECTED} Misdirected Request", headers)
@@ -177,8 +181,9 @@ async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes)
 
 
 async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
-    while (await receive()).get("more_body"):
-        pass
+    left = DISCARDED_BYTES_MAX
+    while left > 0 and (message := await receive()).get("more_body"):
+        left -= len(message.get("body", b""))
     if scope["type"] == "http":
         await _respond(send, "http", MISDIRECTED, *rejection_response(target))
     elif "websocket.http.response" in (scope.get("extensions") or ()):

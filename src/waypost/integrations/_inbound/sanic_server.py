@@ -1,7 +1,6 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
 
 from functools import partial
-from math import inf
 from typing import Any, Final
 
 from sanic import HTTPResponse
@@ -12,7 +11,11 @@ from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
-from waypost.integrations._inbound.target_check import rejected_target, rejection_response
+from waypost.integrations._inbound.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
 
 _ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
@@ -97,8 +100,8 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
 
 async def _reject(request: Any, target: str) -> None:
     """Reject a call for another service, without running the application's middleware."""
-    request.stream.request_max_size = inf
-    async for _ in request.stream:  # The client may not read before it has sent the body.
+    request.stream.request_max_size = DISCARDED_BYTES_MAX
+    async for _ in request.stream:
         pass
     headers, body = rejection_response(target)
     response = request.stream.respond(HTTPResponse(body, MISDIRECTED, dict(headers)))

@@ -170,7 +170,7 @@ class ServerRegistration:
         def run() -> None:
             if (found := self._search(find)) is None:
                 return
-            self._hooked.note_port(found.port)
+            self._hooked.socket = found
             if options.static is not None:
                 log.warning(
                     "%s is not registered, because the registry's address is a static list. To "
@@ -371,7 +371,7 @@ class ServerRegistration:
             client_loop_of(registry).soon(lambda: core_of(registry).session.set_unable(why))
 
     def _completed(self, found: Listening) -> dict[str, Any]:
-        # A server on the loopback address says nothing about the address of its proxy.
+        # A loopback address cannot be used as the host of the proxy.
         is_hidden = found.is_private and self._is_proxied(found)
         host = self.host or (None if is_hidden else found.host or None)
         details: dict[str, Any] = {

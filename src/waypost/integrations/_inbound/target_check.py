@@ -5,9 +5,7 @@ server's address. A process can have hooks for several names, on one application
 servers, so the other name is accepted if its hook may belong to the same server.
 """
 
-import socket
-from math import inf
-from time import monotonic
+from socket import gethostname
 from typing import Final
 from urllib.parse import unquote
 from weakref import WeakSet
@@ -16,38 +14,53 @@ from waypost._client.host_names import is_ip_address
 from waypost._client.own_host import may_be_local
 from waypost.errors import Invalid
 from waypost.integrations._call_target import REJECTED_HEADER
+from waypost.integrations._inbound.own_address import Listening
 from waypost.model import validate_service
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
-_FOUND_TOGETHER_S: Final = 1.0
-"""The time within which all hooks of one application find their port. They poll every 50 ms."""
+DISCARDED_BYTES_MAX: Final = 64 << 20
+"""How much of a rejected call's body a hook reads before it responds.
+
+If a body is left unread, some servers reset the connection before the client sees the response. The
+limit exceeds the bodies that programs hold in memory, and bounds the work that a client can cause.
+"""
 
 
 class HookedService:
-    """The facts about one hook of this process that the check needs.
+    """The name and address of one hook in this process.
 
     Attributes:
         is_started: Whether the hook has begun to register its server.
+        socket: The address that the server listens on, once the hook has found it.
     """
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
-        self.service, self.host, self.port = service, host, port
+        self.service, self._host, self._port = service, host, port
         self.is_started = False
-        self.found_s = inf
+        self.socket: Listening | None = None
         _hooks.add(self)
 
-    def note_port(self, port: int) -> None:
-        """Record the port at which the hook has found its server."""
-        self.port, self.found_s = self.port or port, monotonic()
+    @property
+    def port(self) -> int | None:
+        """The port that the hook registers, or None if it is not known in this process."""
+        return self._port or (self.socket.port if self.socket else None)
+
+    def is_at(self, host: str, port: int) -> bool:
+        """Return True if a host leads to this server, given that the port does."""
+        if host == self._host:
+            return True
+        if not is_ip_address(host):  # A lookup would block, so only recognize the machine's names.
+            names = "localhost", gethostname().lower().split(".")[0]
+            return host.lower().split(".")[0] in names
+        if self.socket is not None and self.socket.host and self.socket.port == port:
+            return host == self.socket.host
+        return may_be_local(host)
 
     def may_share_server(self, other: "HookedService", port: int) -> bool:
         """Return True if the other hook may serve a call for ``port`` that has reached this one."""
-        if self.is_started and not other.is_started:  # The other application was only imported.
-            return False
-        if other.port is not None:
-            return other.port == port
-        return monotonic() < self.found_s + _FOUND_TOGETHER_S
+        is_only_imported = self.is_started and not other.is_started
+        return other.port in (None, port) and not is_only_imported
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
@@ -77,15 +90,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
     if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
         return ""
-    host = host.strip("[]")
-    return target if any(hook.host == host for hook in own) or _is_this_machine(host) else ""
-
-
-def _is_this_machine(host: str) -> bool:
-    if is_ip_address(host):
-        return may_be_local(host)
-    # A lookup would block the server, so only recognize the machine's own names.
-    return host.lower().split(".")[0] in ("localhost", socket.gethostname().lower().split(".")[0])
+    return target if any(hook.is_at(host.strip("[]"), port) for hook in own) else ""
 
 
 def rejection_response(target: str) -> tuple[list[tuple[str, str]], bytes]:
