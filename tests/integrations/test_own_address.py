@@ -193,7 +193,7 @@ def test_named_public_host_is_used_without_a_second_loopback_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # macOS assigns only 127.0.0.1 to its loopback interface.
-    monkeypatch.setattr(own_host, "_may_be_local", lambda host: host != "127.0.0.2")
+    monkeypatch.setattr(own_host, "may_be_local", lambda host: host != "127.0.0.2")
     monkeypatch.setattr(own_host, "routed_address", lambda _: "127.0.0.3")
     connection: Any = SimpleNamespace(
         local_host="127.0.0.1", welcome=SimpleNamespace(public_host="node.invalid")
@@ -204,3 +204,21 @@ def test_named_public_host_is_used_without_a_second_loopback_address(
         assert own_host.default_host(connection, port) == "127.0.0.1"
         with socket.create_server(("127.0.0.3", port)):
             assert own_host.default_host(connection, port) == "node.invalid"
+
+
+def test_proxy_is_probed_again_after_a_bad_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+    hooked, probes = MeasuredWsgi(not_found, "shop", LoadMeter()), list[None]()
+
+    def proxy(environ: Any, start_response: Any) -> Any:
+        probes.append(None)
+        return (hooked if len(probes) > 1 else not_found)(environ, start_response)
+
+    monkeypatch.setattr(own_address, "own_addresses", set)  # Another process owns the port.
+    with make_server("127.0.0.1", 0, proxy) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        search = AddressSearch(server.server_port, "shop")
+        while isinstance(found := search(), str):
+            pass
+        server.shutdown()
+
+    assert found == Listening("", server.server_port, is_own=False)

@@ -66,7 +66,7 @@ def _probe(service: str, why_importing: Callable[[], str], stopping: Flag) -> No
     # Keep probing after a response, because another worker may have sent that response.
     search, warning = AddressSearch(None, service), DelayWarning(service)
     began_s = probed_s = monotonic()
-    while not stopping.wait(pause_after(began_s)):
+    while not (warning.has_logged(_NOT_CALLED) or stopping.wait(pause_after(began_s))):
         is_due = monotonic() > probed_s + SLOW_LOOK_S
         modules = _SERVER_MODULES + _LIFESPAN_MODULES if is_due else _SERVER_MODULES
         if why := why_importing():

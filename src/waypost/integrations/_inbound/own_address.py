@@ -44,7 +44,7 @@ _HEAD_BYTES_MAX: Final = 65_536
 """The limit for the headers of a response, which may come from any program."""
 
 Evidence = Literal["imported", "loaded", "started"]
-"""What shows that this process serves the application.
+"""The evidence that this process serves the application.
 
 Any script may have "imported" it. A server has "loaded" it, but may serve another application. Only
 the server that runs it has "started" it.
@@ -113,6 +113,7 @@ class AddressSearch:
         """The latest reply of each socket of this process that has accepted a connection."""
         self._proxy_reply: _Reply | None = None
         self._began_s: float | None = None
+        self._probes_again_s = 0.0
 
     @property
     def has_replies(self) -> bool:
@@ -151,9 +152,12 @@ class AddressSearch:
         if self._port is None:
             return None
         self._began_s = self._began_s or monotonic()
-        # A script must not send a stream of requests to the server that owns the port.
-        if self._has_started or self._proxy_reply is None:
+        # A script must not send a stream of requests to the server that owns the port. A proxy may
+        # respond with 502 until the application has loaded, so the pauses double instead.
+        is_due = self._proxy_reply not in _HOOK_REPLIES and monotonic() >= self._probes_again_s
+        if self._has_started or self._proxy_reply is None or is_due:
             self._proxy_reply = self._probe_proxy(self._port)
+            self._probes_again_s = 2 * monotonic() - self._began_s
         is_confirmed = self._proxy_reply in _HOOK_REPLIES and self._service in _probed
         is_late = monotonic() > self._began_s + _UNCONFIRMED_S
         if not (is_confirmed or (is_late and self._may_hide_hook())):

@@ -42,12 +42,15 @@ _TEST_CLIENTS: Final = (
 
 
 class DelayWarning:
-    """Logs why a service is not registered, once for each reason that lasts."""
+    """Logs why a service is not registered, once for each reason that persists."""
 
     def __init__(self, service: str) -> None:
         self._service = service
         self._since_s: float | None = None
         self._logged: set[str] = set()
+
+    def has_logged(self, why: str) -> bool:
+        return why in self._logged
 
     def note(self, why: str) -> None:
         """Record the current reason, or "" if the process does not appear to be a server."""
@@ -70,7 +73,7 @@ def is_called_by_server() -> bool:
 
 
 def follow_import() -> Callable[[], str]:
-    """Return a function that gives a reason to wait while a server imports the calling code."""
+    """Return a function that reports whether a server is still importing the calling module."""
     specs: list[object] = []
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if _name_of(frame).startswith(_SERVERS):

@@ -144,7 +144,7 @@ def _address_search(uwsgi: Any, port: int | None, service: str) -> Callable[[], 
                 return lambda: found
     if port is None or _values(uwsgi, *_HTTP_SOCKETS):
         return AddressSearch(port, service, evidence="loaded")
-    return lambda: Listening("", port)
+    return lambda: Listening("", port, is_own=False)
 
 
 class _StopSignals:
