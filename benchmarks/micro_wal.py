@@ -19,7 +19,8 @@ from simulator.simdisk import SimDisk
 from waypost._consensus.core.contract import Ballot, Boot, Entry, Write
 from waypost._consensus.core.entry import KIND_BATCH, encode, parse
 from waypost._consensus.core.solo import SoloCore
-from waypost._consensus.storage.files import File, RealDisk
+from waypost._consensus.storage.disk import RealDisk
+from waypost._consensus.storage.files import File
 from waypost._consensus.storage.wal import Wal
 
 BALLOT = Ballot(1, 1, 1)

@@ -31,7 +31,7 @@ def require_server() -> None:
 
 
 def not_bundled(module: str) -> str:
-    """Return the error message for a module that PyInstaller's hooks did not know to be needed."""
+    """Return the error message for a module that is missing from a PyInstaller bundle."""
     return f"This bundle lacks {module}. Run PyInstaller again with --hidden-import {module}."
 
 

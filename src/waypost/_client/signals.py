@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from typing import Final
 
 
@@ -18,8 +19,11 @@ HANGUP: Final = _existing("SIGHUP")
 """SIGHUP, if the system has it."""
 
 
-def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> None:
-    """Call ``handle`` on the running event loop with the number of each of these signals."""
+def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> ExitStack:
+    """Call ``handle`` on the running event loop with the number of each of these signals.
+
+    Closing the result removes the handlers.
+    """
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -28,8 +32,11 @@ def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> None:
         if not loop.is_closed():
             loop.call_soon_threadsafe(handle, number)
 
+    handlers = ExitStack()
     for number in numbers:
         try:
             loop.add_signal_handler(number, handle, number)
+            handlers.callback(loop.remove_signal_handler, number)
         except NotImplementedError:  # Windows
-            signal.signal(number, hand_over)
+            handlers.callback(signal.signal, number, signal.signal(number, hand_over))
+    return handlers

@@ -44,7 +44,7 @@ def modules_for(graph: Any) -> list[str]:
             modules.add(node.identifier)
             if "waypost" in (own := set(_words_in(node.code))):
                 words |= own
-    # An integration whose library is bundled anyway is free, and its name may be computed.
+    # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
     if "ServiceConsumer" in words:

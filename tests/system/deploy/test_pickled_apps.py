@@ -1,4 +1,4 @@
-"""The copy of a pickled application registers when it is served, and the original does not."""
+"""The copy of a pickled application registers when it is served."""
 
 import pytest
 

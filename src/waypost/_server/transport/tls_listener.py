@@ -7,7 +7,6 @@ Cluster nodes have a separate queue.
 """
 
 import asyncio
-import contextlib
 import logging
 import select
 import socket
@@ -270,16 +269,12 @@ def _has_left(client: socket.socket) -> bool:
 
 async def _peek(client: socket.socket, size: int) -> bytes:
     """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
-    while True:
-        with contextlib.suppress(BlockingIOError):
-            if len(data := client.recv(size, socket.MSG_PEEK)) == size:
-                return data
-            if not data:
-                raise ConnectionResetError("The client closed the connection.")
-        if sys.platform == "win32":
+    if (data := _peek_now(client, size)) is not None:
+        return data
+    if sys.platform == "win32":
+        while (data := _peek_now(client, size)) is None:  # noqa: ASYNC110
             await asyncio.sleep(_PEEK_EVERY_S)
-        else:
-            break
+        return data
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     loop.add_reader(client, is_readable.set)
@@ -288,9 +283,20 @@ async def _peek(client: socket.socket, size: int) -> bytes:
     finally:
         loop.remove_reader(client)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-    if len(data := client.recv(size, socket.MSG_PEEK)) < size:
+    if (data := _peek_now(client, size)) is None:
         raise ConnectionResetError("The client closed the connection.")
     return data
+
+
+def _peek_now(client: socket.socket, size: int) -> bytes | None:
+    """Return the first ``size`` bytes from a client, or None if they have not all arrived."""
+    try:
+        data = client.recv(size, socket.MSG_PEEK)
+    except BlockingIOError:
+        return None
+    if not data:
+        raise ConnectionResetError("The client closed the connection.")
+    return data if len(data) == size else None
 
 
 def listen(host: str, port: int) -> socket.socket:

@@ -2,9 +2,7 @@
 
 import asyncio
 import inspect
-import signal
 from contextlib import ExitStack, suppress
-from functools import partial
 from typing import Any, Unpack
 
 import grpc
@@ -44,21 +42,16 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    meter, rejecter = (load or LoadInterceptor())._parts  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    rejecter = load._rejecter if load else Rejecter(is_async=True)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
     server.add_generic_rpc_handlers((rejecter,))
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
-    handlers, stop_soon = ExitStack(), partial(loop.call_soon_threadsafe, stopping.set)
+    handlers = ExitStack()
     with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
-        for number in signals.STOP:
-            try:
-                loop.add_signal_handler(number, stopping.set)
-                handlers.callback(loop.remove_signal_handler, number)
-            except NotImplementedError:  # The event loops of Windows have no signal handlers.
-                previous = signal.signal(number, lambda _, __: stop_soon())
-                handlers.callback(signal.signal, number, previous)
+        handlers = signals.on_signals(signals.STOP, lambda _: stopping.set())
     ended = asyncio.ensure_future(server.wait_for_termination())
     ended.add_done_callback(lambda _: stopping.set())
     try:
@@ -80,7 +73,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._parts = self._meter, self._rejecter = CallMeter(), Rejecter(is_async=True)
+        self._meter, self._rejecter = CallMeter(), Rejecter(is_async=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.

@@ -45,7 +45,8 @@ def serve(
     """
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
-    meter, rejecter = (load or LoadInterceptor())._parts  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    rejecter = load._rejecter if load else Rejecter(is_async=False)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
     server.add_generic_rpc_handlers((rejecter,))
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
@@ -75,7 +76,7 @@ class LoadInterceptor(grpc.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._parts = self._meter, self._rejecter = CallMeter(), Rejecter(is_async=False)
+        self._meter, self._rejecter = CallMeter(), Rejecter(is_async=False)
 
     def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.
