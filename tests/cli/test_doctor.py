@@ -146,12 +146,24 @@ def test_a_port_that_is_held_is_found_with_its_holder() -> None:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        held = doctor.check_port("native port", port)
-    free = doctor.check_port("native port", port)
+        held = doctor.check_port("native port", port, port)
+    free = doctor.check_port("native port", port, port)
 
     assert (held.state, free.state) == ("bad", "good")
     assert "process" in held.what
     assert held.remedy
+
+
+def test_port_of_an_unknown_owner_is_bad_only_without_a_node(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "find_holder", lambda _: None)
+    with world.serving() as registry, socket.create_server(("127.0.0.1", 0)) as other:
+        native, port = int(registry.native.rpartition(":")[2]), other.getsockname()[1]
+
+        assert doctor.check_port("native port", native, native).state == "note"
+        assert doctor.check_port("HTTP port", port, native).state == "note"
+        assert doctor.check_port("HTTP port", port, 1).state == "bad"
 
 
 def test_a_whole_registry_is_well_and_its_exit_code_says_so(world: World, tmp_path: Path) -> None:

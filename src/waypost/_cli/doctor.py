@@ -36,7 +36,7 @@ from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,
 )
-from waypost.errors import Unauthenticated, WaypostError
+from waypost.errors import Unauthenticated, Unavailable, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
 """The highest p99 fsync latency that is still rated "good". etcd recommends the same limit."""
@@ -155,7 +155,7 @@ def doctor(
         require_server()
     ports = {"native port": port, "HTTP port": http_port, "DNS port": dns_port}
     found = [*check_clock(), check_files()]
-    found += [check_port(name, number) for name, number in ports.items()]
+    found += [check_port(name, number, port) for name, number in ports.items()]
     if data_dir is not None:
         found += [*check_disk(data_dir), check_data(data_dir)]
     registry = _registry(data_dir)
@@ -248,7 +248,7 @@ def check_files() -> Finding:
     return Finding("open files", "bad" if most < FILES_BAD else "poor", text, remedy)
 
 
-def check_port(name: str, port: int) -> Finding:
+def check_port(name: str, port: int, native_port: int) -> Finding:
     """Check that a port is free. If the port is in use, report which process is using it."""
     error = bind_error("127.0.0.1", port)
     if error is None:
@@ -259,8 +259,26 @@ def check_port(name: str, port: int) -> Finding:
     holder = find_holder(port)
     if holder is not None and "waypost" in holder.command:
         return Finding(name, "note", f"Port {port} is in use by a Waypost node, {holder}.")
+    # The system may not name the owner, for example if the node belongs to another user.
+    if holder is None and asyncio.run(_is_node(native_port)):
+        who = "a Waypost node"
+        if port != native_port:
+            who = f"an unknown process, probably the Waypost node on port {native_port}"
+        return Finding(name, "note", f"Port {port} is in use by {who}.")
     remedy = "Stop that process, or use another port."
     return Finding(name, "bad", f"Port {port} is in use by {holder or 'another process'}.", remedy)
+
+
+async def _is_node(port: int) -> bool:
+    """Return True if a local port responds to a handshake, even if it rejects it."""
+    try:
+        connection = await open_connection(
+            Address("127.0.0.1", port), TIMEOUT_S, ClientOrigin(None)
+        )
+    except WaypostError as error:
+        return not isinstance(error, Unavailable)
+    connection.abort("The check is complete.")
+    return True
 
 
 def check_disk(directory: Path) -> list[Finding]:
