@@ -48,7 +48,13 @@ def _reserve(port: int) -> None:
     if the port is already reserved.
     """
     if sys.platform == "linux":
-        _reserved.append(socket.create_server(f"\0waypost-{port}", family=socket.AF_UNIX))
+        reservation = socket.socket(socket.AF_UNIX)
+        try:  # A socket that listens would delay each hook that searches this process for a server.
+            reservation.bind(f"\0waypost-{port}")
+        except OSError:
+            reservation.close()
+            raise
+        _reserved.append(reservation)
         atexit.register(_reserved[-1].close)
         if len(_reserved) > _RESERVED_MAX:
             _reserved.popleft().close()
