@@ -38,8 +38,18 @@ def default_host(connection: Connection, port: int) -> str:
     """Return the host at which consumers can reach a port of this machine."""
     host = _host_for_registry(connection, port)
     # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
-    if is_ip_address(host) and _accepts("::1", port) and not _accepts(host, port):
-        return next((each for each in _global_ipv6_addresses() if _accepts(each, port)), host)
+    if not (is_ip_address(host) and _accepts("::1", port)) or _accepts(host, port):
+        return host
+    if public := next((each for each in _global_ipv6_addresses() if _accepts(each, port)), ""):
+        return public
+    if host == "127.0.0.1":
+        return "::1"
+    if not _accepts("127.0.0.1", port):
+        log.warning(
+            "Port %d accepts only IPv6 connections, and has no IPv6 address that other machines "
+            "can reach. Listen on 0.0.0.0, or pass a reachable address as the host.",
+            port,
+        )
     return host
 
 
