@@ -46,8 +46,7 @@ def not_found(_: Any, start_response: Any) -> list[bytes]:
 
 
 @contextmanager
-def wsgi_server(*services: str) -> Iterator[int]:
-    app: Any = not_found
+def wsgi_server(*services: str, app: Any = not_found) -> Iterator[int]:
     for service in services:
         app = MeasuredWsgi(app, service, LoadMeter())
     with make_server("127.0.0.1", 0, app) as server:
@@ -102,11 +101,12 @@ def test_loopback_socket_is_private(host: str) -> None:
     assert not Listening("192.168.0.1", 80).is_private
 
 
+@pytest.mark.parametrize("has_global", [True, False])
 @pytest.mark.parametrize(("is_dual", "expected"), [(False, "::1"), (True, "127.0.0.1")])
 def test_server_without_ipv4_is_registered_at_an_ipv6_address(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_dual: bool, expected: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_dual: bool, expected: str, has_global: bool
 ) -> None:
-    (addresses := tmp_path / "if_inet6").write_text(f"{1:032x} 01 80 00 80 eth0\n")
+    (addresses := tmp_path / "if_inet6").write_text(f"{1:032x} 01 80 00 80 eth0\n" * has_global)
     monkeypatch.setattr(own_host, "_IPV6_ADDRESSES", addresses)
     connection: Any = SimpleNamespace(
         local_host="127.0.0.1", welcome=SimpleNamespace(public_host="")
@@ -114,6 +114,20 @@ def test_server_without_ipv4_is_registered_at_an_ipv6_address(
 
     with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=is_dual) as server:
         assert own_host.default_host(connection, server.getsockname()[1]) == expected
+
+
+def test_server_without_ipv4_is_reported_on_a_machine_without_ipv6(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(own_host, "_global_ipv6_addresses", list)
+    connection: Any = SimpleNamespace(
+        local_host="127.0.0.2", welcome=SimpleNamespace(public_host="")
+    )
+
+    with socket.create_server(("::", 0), family=socket.AF_INET6) as server:
+        own_host.default_host(connection, server.getsockname()[1])
+
+    assert "accepts only IPv6" in caplog.text
 
 
 @pytest.fixture
@@ -187,6 +201,47 @@ def test_registered_address_must_lead_to_the_service(services: list[str], reason
         assert re.search(reason, why_unverified(("127.0.0.1", port), "orders", is_http=True))
 
     assert "cannot connect" in why_unverified(("127.0.0.1", port), "orders", is_http=False)
+
+
+@pytest.mark.usefixtures("without_own_sockets")
+def test_proxy_receives_the_host_header_of_consumers() -> None:
+    hooked = MeasuredWsgi(not_found, "team-a/orders", LoadMeter())
+
+    def proxy(environ: Any, start_response: Any) -> Any:
+        app = hooked if environ["HTTP_HOST"] == "orders.team-a" else not_found
+        return app(environ, start_response)
+
+    with wsgi_server(app=proxy) as port:
+        assert isinstance(AddressSearch(port, "team-a/orders")(), Listening)
+        assert not why_unverified(("127.0.0.1", port), "team-a/orders", is_http=True)
+
+
+def responding(status: str, *headers: tuple[str, str]) -> Any:
+    return lambda _, start_response: start_response(status, list(headers)) and []
+
+
+@pytest.mark.usefixtures("without_own_sockets")
+@pytest.mark.parametrize("status", ["401 Unauthorized", "502 Bad Gateway"])
+def test_server_that_hides_the_hook_uses_a_proxy_that_has_a_server(
+    monkeypatch: pytest.MonkeyPatch, status: str
+) -> None:
+    with (
+        wsgi_server(app=responding("401 Unauthorized")) as own,
+        wsgi_server(app=responding(status)) as proxy,
+    ):
+        monkeypatch.setattr(own_address, "own_addresses", lambda: {("127.0.0.1", own)})
+        found = AddressSearch(proxy, "orders", None, "loaded")()
+
+    assert isinstance(found, Listening) == status.startswith("401")
+    assert (f"check that port {proxy} forwards" in str(found)) == status.startswith("502")
+
+
+def test_script_with_a_metrics_server_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics = responding("200 OK", ("Content-Type", "text/plain; version=0.0.4; charset=utf-8"))
+    with wsgi_server(app=metrics) as port:
+        monkeypatch.setattr(own_address, "own_addresses", lambda: {("127.0.0.1", port)})
+
+        assert AddressSearch(None, "orders")() == ""
 
 
 def test_named_public_host_is_used_without_a_second_loopback_address(

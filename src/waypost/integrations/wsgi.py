@@ -11,14 +11,16 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from waypost._client.forks import running_uwsgi
 from waypost.integrations import gunicorn
+from waypost.integrations._inbound.forked_servers import resume_in_children
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi, is_callable_with
-from waypost.integrations._inbound.own_address import AddressSearch, Evidence, Listening
+from waypost.integrations._inbound.own_address import AddressSearch, Evidence, Listening, has_closed
+from waypost.integrations._inbound.own_sockets import SocketAddress
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     finish_requests,
@@ -106,22 +108,28 @@ class _HookedWsgi(MeasuredWsgi):
         return _HookedWsgi, (None, self._service, self._options), {"_app": self._picklable_app()}
 
 
+def _active_hook(name: str, options: HookOptions) -> _Hook | None:
+    for hook in _hooks:
+        is_equal = (hook.registration.name, hook.options) == (name, options)
+        # uWSGI starts the registration after the fork.
+        if is_equal and (running_uwsgi() or hook.registration.is_running):
+            return hook
+    return None
+
+
 def _meter_for(name: str, options: HookOptions) -> LoadMeter:
     """Start a registration unless an equal one is running, and return its meter.
 
     An application factory may run many times in one process, for example once for each test.
     """
-    uwsgi = running_uwsgi()
-    for hook in _hooks:
-        is_equal = (hook.registration.name, hook.options) == (name, options)
-        if is_equal and (uwsgi or hook.registration.is_running):  # uWSGI starts it after the fork.
-            return hook.meter
+    if hook := _active_hook(name, options):
+        return hook.meter
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)
-    if uwsgi:
+    if uwsgi := running_uwsgi():
         register_uwsgi(uwsgi, registration, options.get("port"))
     elif os.environ.get("WERKZEUG_RUN_MAIN") != "true":  # Flask's reloader registers the parent.
-        _register_process(registration, options.get("port"))
+        _register_process(registration, options)
     _hooks.append(_Hook(registration, options, meter))
     return meter
 
@@ -136,7 +144,7 @@ def _drain() -> None:
 _stop_signal: Final = StopSignal(_drain)
 
 
-def _register_process(registration: ServerRegistration, port: int | None) -> None:
+def _register_process(registration: ServerRegistration, options: HookOptions) -> None:
     _stop_signal.hold_hypercorn()
     if not hasattr(signal, "SIGURG"):  # On Windows, any thread can delay the stop.
         registration.on_look = _stop_signal.hold
@@ -150,19 +158,34 @@ def _register_process(registration: ServerRegistration, port: int | None) -> Non
             None if _stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
     evidence: Evidence = "loaded" if is_called_by_server() else "imported"
-    search = AddressSearch(port, registration.name, registration.host, evidence)
+    if evidence == "imported":  # A script may stop its server and keep running.
+        registration.has_closed, registration.may_serve_again = has_closed, True
     why_importing, worker = follow_import(), gunicorn_worker()
     if worker is not None:  # Gunicorn installs its handler before it imports the application.
         _stop_signal.hold()
 
-    def find() -> Listening | str:
-        found = why_importing() or search()
-        # A worker that received SIGTERM during the import will exit without a drain. It must not
-        # take over the instance from the other workers, or register a new one after their drain.
-        return found if worker is None or worker.alive else ""
+    name, port = registration.name, options.get("port")
 
-    registration.start(find, is_worker=True)
-    atexit.register(registration.stop, drain=False)
+    def start(inherited: Collection[SocketAddress] = ()) -> None:
+        search: AddressSearch | None = None
+
+        def find() -> Listening | str:
+            nonlocal search
+            search = search or AddressSearch(
+                port, name, registration.host, evidence, inherited=inherited
+            )
+            if isinstance(found := why_importing() or search(), Listening):
+                search = None  # The replies of this server do not apply to the next one.
+            # A worker that received SIGTERM during the import will exit without a drain. It must
+            # not take over the instance from the others, or register a new one after their drain.
+            return found if worker is None or worker.alive else ""
+
+        registration.start(find, is_worker=True)
+        atexit.register(registration.stop, drain=False)
+
+    start()
+    # The child may call the hook again, as a worker does that imports the application.
+    resume_in_children(lambda: registration.is_searching and not _active_hook(name, options), start)
 
 
 def _preloading_gunicorn() -> Any:

@@ -36,6 +36,14 @@ async def two_servers_with_one_port() -> AsyncIterator[Fleet]:
         yield fleet
 
 
+async def test_server_without_lifespan_on_a_unix_socket_uses_the_port() -> None:
+    async with empty_fleet("uvicorn proxied:app --uds socket --lifespan off", 1) as fleet:
+        fleet.environment["PUBLISHED"] = str(fleet.ports[0])
+        (fleet.folder / "proxied.py").write_text(APP)
+
+        await fleet.start(*fleet.ports)
+
+
 async def records_of(fleet: Fleet) -> list[object]:
     result = await fleet.client.resolve("orders", health="any", consistency="linearizable")
     return [(each.instance, each.health, each.suspect) for each in result.records]

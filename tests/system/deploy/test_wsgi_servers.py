@@ -165,6 +165,13 @@ async def test_gunicorn_worker_that_is_stopped_while_it_boots_does_not_register(
         assert "Waypost registered" not in there.log
 
 
+async def test_gunicorn_with_a_script_name_registers() -> None:
+    async with empty_fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop", 1) as there:
+        there.environment["SCRIPT_NAME"] = "/shop"
+
+        await there.start(*there.ports)
+
+
 async def test_uwsgi_workers_open_their_own_client() -> None:
     async with fleet(f"{UWSGI} --master --processes 2", 1) as there, caller("aiohttp") as call:
         assert await call("GET", f"http://127.0.0.1:{there.ports[0]}/") == (200, "1")

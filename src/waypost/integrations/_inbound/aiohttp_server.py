@@ -28,7 +28,9 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
 
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
-        if request.path == PROBE_PATH and is_probe_for(service, request.headers.get(PROBE_HEADER)):
+        if request.path.endswith(PROBE_PATH) and is_probe_for(
+            service, request.headers.get(PROBE_HEADER)
+        ):
             status, headers, body = readiness_response()
             return web.Response(status=status, headers=headers, body=body)
         if targets := request.headers.getall(TARGET_HEADER, None):

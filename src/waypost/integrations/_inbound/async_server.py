@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.own_address import AddressSearch, is_listening
+from waypost.integrations._inbound.own_address import AddressSearch, has_closed
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     finish_requests,
@@ -40,7 +40,7 @@ class AsyncServer:
     def __init__(self, name: str, options: HookOptions) -> None:
         self.meter = LoadMeter()
         self.registration = ServerRegistration(name, self.meter, options)
-        self.registration.has_closed = lambda found: found.is_own and not is_listening(found.port)
+        self.registration.has_closed = has_closed
         self.stop_signal = StopSignal(self._drain)
         self.cancels_requests = self.is_replaced = False
         self.has_open_work: Callable[[], bool] | None = None

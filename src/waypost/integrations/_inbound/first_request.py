@@ -7,12 +7,14 @@ probably on a mounted application, and this module logs a warning.
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from time import monotonic
 from typing import Final
 
 from waypost._client.os_threads import Flag, start_thread
+from waypost.integrations._inbound.forked_servers import resume_in_children
 from waypost.integrations._inbound.own_address import AddressSearch
+from waypost.integrations._inbound.own_sockets import SocketAddress
 from waypost.integrations._inbound.server_registration import SLOW_LOOK_S, pause_after
 from waypost.integrations._inbound.startup import DelayWarning, follow_import
 
@@ -40,11 +42,14 @@ def request_soon(service: str) -> None:
         return
     why_importing = follow_import()
 
-    def start() -> None:
+    def start(inherited: Collection[SocketAddress] = ()) -> None:
         # A forked worker must not share the flag of its master.
         stopping = _stopping[service] = Flag()
         if service not in _called:  # The children of a worker, such as a pool, serve no requests.
-            start_thread(lambda: _probe(service, why_importing, stopping), "waypost first request")
+            search = AddressSearch(None, service, inherited=inherited, probes_unix=True)
+            start_thread(
+                lambda: _probe(service, search, why_importing, stopping), "waypost first request"
+            )
 
     def stop() -> None:
         _stopping[service].set()
@@ -53,6 +58,8 @@ def request_soon(service: str) -> None:
     if "gunicorn.arbiter" in sys.modules:
         # With --preload, the master imports the application, but only the workers serve it.
         os.register_at_fork(after_in_parent=stop, after_in_child=start)
+    else:
+        resume_in_children(lambda: service not in _called, start)
 
 
 def note_call(service: str) -> None:
@@ -62,9 +69,11 @@ def note_call(service: str) -> None:
         _stopping[service].set()
 
 
-def _probe(service: str, why_importing: Callable[[], str], stopping: Flag) -> None:
+def _probe(
+    service: str, search: AddressSearch, why_importing: Callable[[], str], stopping: Flag
+) -> None:
     # Keep probing after a response, because another worker may have sent that response.
-    search, warning = AddressSearch(None, service), DelayWarning(service)
+    warning = DelayWarning(service)
     began_s = probed_s = monotonic()
     while not (warning.has_logged(_NOT_CALLED) or stopping.wait(pause_after(began_s))):
         is_due = monotonic() > probed_s + SLOW_LOOK_S

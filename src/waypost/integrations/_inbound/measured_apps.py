@@ -9,6 +9,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from math import inf
+from pathlib import Path
 from typing import Any
 
 from waypost._client.host_names import is_ip_address
@@ -93,7 +94,7 @@ class MeasuredWsgi(_MeasuredApp):
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        if environ.get("PATH_INFO") == PROBE_PATH and is_probe_for(
+        if environ.get("PATH_INFO", "").endswith(PROBE_PATH) and is_probe_for(
             self._service, environ.get(_WSGI_PROBE_HEADER)
         ):
             status, headers, text = readiness_response()
@@ -171,7 +172,8 @@ def _is_from_server(scope: Any) -> bool:
     host, port = scope.get("server") or ("", None)
     if is_ip_address(host):
         return port is not None and is_listening(int(port))
-    return "/" in host and is_listening(0)  # The host of a Unix socket is its path.
+    # The host of a Unix socket is its path, which may be relative.
+    return ("/" in host or Path(host).is_socket()) and is_listening(0)
 
 
 async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes) -> None:

@@ -9,8 +9,11 @@ that port is not enough, because a script that imports the application would rec
 probe must also have arrived in this process.
 """
 
+import os
+import re
 import socket
 import ssl
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from time import monotonic
 from typing import Any, Final, Literal, NamedTuple
@@ -22,6 +25,7 @@ from waypost._client.registration import EVERYWHERE
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.os_errors import failure_reason
 from waypost.integrations._inbound.own_sockets import SocketAddress, own_addresses
+from waypost.model import dotted_name
 
 PROBE_PATH: Final = "/.waypost-ready"
 PROBE_HEADER: Final = "x-waypost-ready"
@@ -42,6 +46,11 @@ That is long enough for a proxy to add a route, and ends before the warning abou
 """
 _HEAD_BYTES_MAX: Final = 65_536
 """The limit for the headers of a response, which may come from any program."""
+_GATEWAY_ERRORS: Final = (b"502", b"503", b"504")
+"""The statuses with which a proxy reports that it cannot reach its server."""
+_METRICS_TYPE: Final = re.compile(rb"\ncontent-type: *text/plain; *version=")
+"""Prometheus's text format, which its exporters return for any path."""
+_DNS_NAME: Final = re.compile(r"[a-z0-9_.-]+")
 
 Evidence = Literal["imported", "loaded", "started"]
 """The evidence that this process serves the application.
@@ -49,7 +58,16 @@ Evidence = Literal["imported", "loaded", "started"]
 Any script may have "imported" it. A server has "loaded" it, but may serve another application. Only
 the server that runs it has "started" it.
 """
-_Reply = Literal["hook", "hook over tls", "http", "other protocol", "nothing", "timeout"]
+_Reply = Literal[
+    "hook",
+    "hook over tls",
+    "http",
+    "gateway error",
+    "metrics",
+    "other protocol",
+    "nothing",
+    "timeout",
+]
 _HOOK_REPLIES: Final = ("hook", "hook over tls")
 
 _probed: Final[set[str]] = set()
@@ -96,6 +114,9 @@ class AddressSearch:
         service: str,
         host: str | None = None,
         evidence: Evidence = "imported",
+        *,
+        inherited: Collection[SocketAddress] = (),
+        probes_unix: bool = False,
     ) -> None:
         """Prepare a search for the application's listening socket.
 
@@ -105,7 +126,11 @@ class AddressSearch:
             host: The hook's option, which may be the only address of a proxy.
             evidence: Decides whether a missing socket is reported, and whether ``port`` is used
                 if no probe reaches the hook.
+            inherited: The sockets from before a fork, which another process may be serving.
+            probes_unix: Whether to probe Unix sockets even though there is no ``port`` to register.
         """
+        _probed.discard(service)  # An earlier probe may have reached an earlier server.
+        self._inherited, self._probes_unix = inherited, probes_unix or port is not None
         self._port, self._service = port, service
         self._is_server, self._has_started = evidence != "imported", evidence == "started"
         self._hosts = [host] if host and is_ip_address(host) else []
@@ -135,14 +160,16 @@ class AddressSearch:
 
     def _find_own(self, names: list[SocketAddress]) -> Listening | None:
         for name in names:
-            if name[1] == self._port:
+            if name[1] == self._port and name not in self._inherited:
                 with suppress(OSError), _connect(name, _CONNECT_S):  # It may only be bound so far.
                     return Listening.at(name)
         for name in names:
             # A timeout means that the server is not accepting connections yet, so probe it again.
-            if (name[1] or self._port) and self._replies.get(name, "timeout") == "timeout":
+            if (name[1] or self._probes_unix) and self._replies.get(name, "timeout") == "timeout":
                 with suppress(OSError):
-                    if (reply := _probe(name, self._service)) in _HOOK_REPLIES:
+                    reply = _probe(name, self._service)
+                    is_here = name not in self._inherited or self._service in _probed
+                    if reply in _HOOK_REPLIES and is_here:
                         return Listening.at(name, reply == "hook over tls")
                     self._replies[name] = reply
         return None
@@ -171,27 +198,39 @@ class AddressSearch:
         """Return True if the application appears to be served where no probe can reach it."""
         if self._has_started:
             return bool(self._replies) or self._proxy_reply not in (None, *_HOOK_REPLIES)
-        # Another HTTP application on a TCP port suggests that this one is not served at all.
+        # An HTTP response on a TCP port may come from a layer in front of the hook, or from another
+        # application that only imports this one. In the second case, the proxy has no server.
         return self._is_server and any(
-            not port or reply in ("nothing", "other protocol")
+            not port
+            or reply in ("nothing", "other protocol")
+            or reply == self._proxy_reply == "http"
             for (_, port), reply in self._replies.items()
         )
 
     def _probe_proxy(self, port: int) -> _Reply | None:
         for host in filter(None, (*self._hosts, "127.0.0.1", "::1", routed_address("ipv4"))):
             with suppress(OSError):
-                return _probe((host, port), self._service)
+                return _probe((host, port), self._service, _host_header(self._service))
         return None
 
     def _why_missing(self) -> str:
         ports = {
-            port for (_, port), reply in self._replies.items() if port and reply != "other protocol"
+            name[1]
+            for name, reply in self._replies.items()
+            if name[1]
+            and name not in self._inherited
+            and reply not in ("other protocol", "metrics")
         }
         if ports:
+            fix = (
+                "If the request cannot reach the hook, pass the server's port with port=."
+                if self._port is None
+                else f"Also check that port {self._port} forwards that request to this server."
+            )
             return (
                 f"the application does not respond to GET {PROBE_PATH} on port "
                 f"{' or '.join(map(str, sorted(ports)))}. Serve the object that the hook returns. "
-                "If the request cannot reach the hook, pass the server's port with port=."
+                f"{fix}"
             )
         if not self._is_server:
             return ""
@@ -223,6 +262,11 @@ def is_listening(port: int) -> bool:
         return True
 
 
+def has_closed(found: Listening) -> bool:
+    """Return True if this process has closed the socket that a search has found."""
+    return found.is_own and not is_listening(found.port)
+
+
 def why_unverified(address: SocketAddress, service: str, *, is_http: bool) -> str:
     """Return the reason to doubt that a registered address leads to this service, or ""."""
     try:
@@ -234,13 +278,20 @@ def why_unverified(address: SocketAddress, service: str, *, is_http: bool) -> st
         if not is_http:
             _connect(address, _VERIFY_S).close()
             return ""
-        if _probe(address, service, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
+        host_header = _host_header(service)
+        if _probe(address, service, host_header, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
             return ""
-        if _probe(address, "", _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
+        if _probe(address, "", host_header, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
             return "another service responds there"
     except OSError as error:
         return f"this machine cannot connect to it ({failure_reason(error)})"
     return f"the application does not respond to GET {PROBE_PATH} there"
+
+
+def _host_header(service: str) -> str:
+    """Return the ``Host`` header that consumers send, by which a proxy may choose its server."""
+    host = dotted_name(service.lower())
+    return host if _DNS_NAME.fullmatch(host) else "localhost"
 
 
 def _preferred_addresses() -> list[SocketAddress]:
@@ -267,7 +318,11 @@ def _connect(name: SocketAddress, timeout_s: float) -> socket.socket:
 
 
 def _probe(
-    name: SocketAddress, service: str, connect_s: float = _CONNECT_S, reply_s: float = _PROBE_S
+    name: SocketAddress,
+    service: str,
+    host_header: str = "localhost",
+    connect_s: float = _CONNECT_S,
+    reply_s: float = _PROBE_S,
 ) -> _Reply:
     """Probe an address for a service's hook, or for any hook. Raise OSError if connecting fails."""
     reply: _Reply = "nothing"
@@ -275,7 +330,7 @@ def _probe(
         with _connect(name, connect_s) as connection:
             connection.settimeout(reply_s)
             try:
-                head = _send(connection, service, is_tls)
+                head = _send(connection, service, host_header, is_tls)
             except TimeoutError:
                 return "timeout"
             except OSError:  # A TLS server may reset the connection, and any other the handshake.
@@ -283,7 +338,9 @@ def _probe(
         if f"\n{PROBE_HEADER}:".encode() in head:
             return "hook over tls" if is_tls else "hook"
         if head.startswith(b"http/"):
-            reply = "http"
+            if _METRICS_TYPE.search(head):
+                return "metrics"
+            reply = "gateway error" if head[9:12] in _GATEWAY_ERRORS else "http"
             if head[9:12] != b"400":  # Some TLS servers respond to a plaintext request with 400.
                 break
         elif head and not head.startswith(b"\x15"):  # Others send a TLS alert.
@@ -291,16 +348,18 @@ def _probe(
     return reply
 
 
-def _send(connection: socket.socket, service: str, is_tls: bool) -> bytes:
+def _send(connection: socket.socket, service: str, host_header: str, is_tls: bool) -> bytes:
     """Send a probe, and return the status line and headers of the response in lowercase."""
     if is_tls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # Skip certificate verification, because the probe carries no secret.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         connection = context.wrap_socket(connection)
+    # Gunicorn rejects a path that does not start with this variable.
+    prefix = quote(os.environ.get("SCRIPT_NAME", "").rstrip("/"), "/%")
     with connection:
         connection.sendall(
-            f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+            f"GET {prefix}{PROBE_PATH} HTTP/1.1\r\nHost: {host_header}\r\nConnection: close\r\n"
             f"{PROBE_HEADER}: {quote(service)}\r\n\r\n".encode()
         )
         head = b""

@@ -86,7 +86,7 @@ Together with the drain, this fits into the 30 seconds that Kubernetes allows by
 SEARCH_S: Final = 30.0
 """How long to search for the server's port at the full rate. Few applications start more slowly."""
 SLOW_LOOK_S: Final = 1.0
-"""The interval of a search that may never end, as in a script that imports the application."""
+"""The interval of a look at the sockets that may be repeated for the life of the process."""
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
 """The services that the gunicorn master registers. The ASGI and WSGI hooks skip these services."""
@@ -137,7 +137,9 @@ class ServerRegistration:
         self.why_unable: Callable[[], str] = lambda: ""
         """Returns the reason why this process cannot serve requests, or "" if it can."""
         self.has_closed: Callable[[Listening], bool] = lambda _: False
-        """Returns True if this process has closed the socket, and is therefore shutting down."""
+        """Returns True if this process has closed the socket."""
+        self.may_serve_again = False
+        """Whether a closed socket starts a new search, instead of ending the registration."""
         self._why_critical = ""
         self._is_searching = self._is_blocked = False
 
@@ -149,6 +151,11 @@ class ServerRegistration:
     @property
     def is_running(self) -> bool:
         return self._pid == os.getpid() and not (self._has_ended and self._has_ended.is_set)
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether the server is yet to be found. A forked child inherits the value."""
+        return self._is_searching and not self._stopping.is_set
 
     def start(
         self,
@@ -168,8 +175,13 @@ class ServerRegistration:
             return
 
         def run() -> None:
-            if (found := self._search(find)) is None:
-                return
+            while (found := self._search(find)) is not None and serve(found):
+                _log_visibly(f"Waypost deregistered {self.name}, because its server has stopped.")
+                self._hooked.socket = self._registration = None
+                self._is_searching, self._why_critical = True, ""
+
+        def serve(found: Listening) -> bool:
+            """Keep the server registered. Return True if the process may start another one."""
             self._hooked.socket = found
             if options.static is not None:
                 log.warning(
@@ -177,14 +189,14 @@ class ServerRegistration:
                     "register it, set $WAYPOST to the address of a registry.",
                     self.name,
                 )
-                return
+                return False
             try:
                 registry = Registry(open_core(options))
             except Invalid as error:  # Eventlet has patched the process in the meantime.
                 self._refused(error)
-                return
+                return False
             workers = self._join_workers(found, options) if is_worker else SoleWorker()
-            self._live(registry, found, workers, program)
+            return self._live(registry, found, workers, program) and not self._stopping.is_set
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()
@@ -253,13 +265,18 @@ class ServerRegistration:
         found: Listening,
         workers: SoleWorker,
         program: asyncio.AbstractEventLoop | None,
-    ) -> None:
+    ) -> bool:
+        """Keep the instance registered until the server stops. Return False after an error."""
         if self._meter is not None:
             client_loop_of(registry).submit(registry.report_load(self._measure))
         watching = program and client_loop_of(registry).submit(self._watch(program))
-        may_go_on = False
+        may_go_on, looked_s = False, monotonic()
         try:
             while not self._stopping.is_set:
+                if self.may_serve_again and monotonic() > looked_s + SLOW_LOOK_S:
+                    looked_s = monotonic()
+                    if self.has_closed(found):
+                        break
                 self.on_look()
                 self._keep_registered(registry, found, workers)
                 self._report_health(registry, workers)
@@ -267,6 +284,7 @@ class ServerRegistration:
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
             self._refused(error)
+            return False
         finally:
             if watching:
                 watching.cancel()
@@ -274,6 +292,7 @@ class ServerRegistration:
                 core = core_of(registry)
                 client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
             workers.close()
+        return True
 
     async def _watch(self, program: asyncio.AbstractEventLoop) -> None:
         """Watch the server's event loop until this coroutine is canceled."""
@@ -292,8 +311,8 @@ class ServerRegistration:
     def _keep_registered(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
         if self._registration is None and workers.become_registrar():
             if not self._stopping.is_set and self.has_closed(found):
-                # SIGTERM arrived before the hook could intercept it.
-                self._stopping.set()
+                if not self.may_serve_again:  # SIGTERM arrived before the hook could intercept it.
+                    self._stopping.set()
                 return
             request = self._request = request_of(
                 registry.register(self.name, **self._completed(found))

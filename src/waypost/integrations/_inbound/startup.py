@@ -72,6 +72,11 @@ def is_called_by_server() -> bool:
     return _is_called_from(_SERVERS)
 
 
+def is_called_by_subprocess() -> bool:
+    """Return True in a child that only runs a ``preexec_fn`` before it starts another program."""
+    return _is_called_from(("subprocess.",))
+
+
 def follow_import() -> Callable[[], str]:
     """Return a function that reports whether a server is still importing the calling module."""
     specs: list[object] = []
