@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from tests.integrations.callers import caller
-from tests.integrations.replicas import replicas
+from tests.integrations.replicas import replicas, until
 
 import waypost
 from waypost._client import pauses, service
@@ -211,3 +211,33 @@ async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
             assert orders.pick().port == 1
             machine.slept_s *= 2
             await orders.ready()
+
+
+@pytest.mark.usefixtures("patient")
+async def test_attempt_from_before_the_sleep_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with laptop(monkeypatch) as machine:
+        core_of(machine.client).channel._connect_timeout_s = 600
+        machine.is_offline = True
+        machine.connections[0].cancel()
+        await until(lambda: len(machine.connections) == 2)
+        machine.drop_connections()
+        await machine.move(2)
+        machine.is_offline, machine.slept_s = False, 3_600
+
+        await (orders := machine.client.service("orders")).ready()
+
+        assert orders.pick().port == 2
+
+
+async def test_call_that_reaches_no_instance_asks_the_registry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with (
+        replicas(count=1, dead=1) as servers,
+        laptop(monkeypatch, servers.ports[1]) as machine,
+        caller("httpx async", waypost.Balancer(machine.client)) as call,
+    ):
+        machine.delay_s = 0.5
+        await machine.move(servers.ports[0])
+
+        assert (await call("POST", "http://orders/")).status == 200

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost.integrations._inbound import own_sockets
+from waypost.integrations._inbound import own_address, own_sockets
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.own_sockets import (
     has_unaccepted_connections,
@@ -50,9 +50,12 @@ def test_listing_keeps_the_blocking_mode() -> None:
         assert os.get_blocking(server.fileno())
 
 
-def test_bound_socket_is_found_only_after_it_listens() -> None:
+def test_bound_socket_is_found_only_after_it_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
+        # Each listener that another test has left behind would be probed for a second.
+        only_own = {server.getsockname()}.intersection
+        monkeypatch.setattr(own_address, "own_addresses", lambda: only_own(own_addresses()))
         search = AddressSearch(server.getsockname()[1], "orders")
         assert not isinstance(search(), Listening)
 

@@ -16,11 +16,10 @@ sent first and in one batch. ``disconnected`` runs when the connection is lost.
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import Failover, describe_failures, unreachable
+from waypost._client.failover import Attempt, Failover, describe_failures, unreachable
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.options import ConnectOptions
@@ -99,6 +98,8 @@ class Channel:
         self._listener: ChannelListener
         self._connect_timeout_s = options.connect_timeout_s
         self._connection: Connection | None = None
+        self._attempt: asyncio.Timeout | None = None
+        """The handle that interrupts the current connection attempt, or the delay before it."""
         self._has_connected = False
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
@@ -152,6 +153,24 @@ class Channel:
                 raise self.unavailable()
             await self._changed.wait()
 
+    async def reconnected(self, *, to_same_node: bool) -> Connection:
+        """Wait for a connection after a pause of the process, which may have outlasted an outage.
+
+        Pass ``to_same_node=True`` if the node may have closed the last connection only because the
+        client was silent.
+
+        Raises:
+            Unavailable: The channel is closed, or all addresses have failed again.
+        """
+        while self._connection is not None and not (self._connection.is_open or self._is_closed):
+            await self._changed.wait()
+        if self._connection is None:
+            self._failover.start_over(at_lost_node=to_same_node)
+            # An attempt from before the pause waits for a response that was lost long ago.
+            if self._attempt is not None and not self._attempt.expired():
+                self._attempt.reschedule(0)
+        return await self.connected(patient=False)
+
     def unavailable(self) -> Unavailable:
         """Build an error that explains why there is no connection."""
         if self._is_static:
@@ -204,11 +223,6 @@ class Channel:
         """Cap the delay between reconnection attempts at ``within_ms``."""
         self._failover.hurry(within_ms)
 
-    def forget_failures(self) -> None:
-        """Try all addresses again without delay, because the process was paused."""
-        self._failover.forget_failures()
-        self._notify_waiters()
-
     async def close(self) -> None:
         """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
@@ -235,13 +249,11 @@ class Channel:
         if not self._is_static:
             self._prefetch_names()
         while not self._is_static:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._failover.next().wait_ms / 1000):
-                    await self._changed.wait()  # Only ``forget_failures`` ends the wait early.
             attempt = self._failover.next()
             try:
-                timeout_s = self._connect_timeout_s * attempt.patience
-                connection = await open_connection(attempt.address, timeout_s, self.identity)
+                connection = await self._connect(attempt)
+            except TimeoutError:  # ``reconnected`` has interrupted the attempt.
+                continue
             except WaypostError as error:
                 is_busy = isinstance(error, SlowHandshake)
                 self._failover.failed(attempt.address, str(error), is_busy=is_busy)
@@ -251,6 +263,15 @@ class Channel:
                 self._notify_waiters()
             else:
                 await self._stay(connection)
+
+    async def _connect(self, attempt: Attempt) -> Connection:
+        try:
+            async with asyncio.timeout(None) as self._attempt:
+                await asyncio.sleep(attempt.wait_ms / 1000)
+                timeout_s = self._connect_timeout_s * attempt.patience
+                return await open_connection(attempt.address, timeout_s, self.identity)
+        finally:
+            self._attempt = None
 
     async def _stay(self, connection: Connection) -> None:
         """Use ``connection``, and return when the client is disconnected.

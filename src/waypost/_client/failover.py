@@ -59,10 +59,10 @@ class Failover:
         "_backoff",
         "_failures",
         "_given",
+        "_lost",
         "_order",
         "_random",
         "_was_busy",
-        "_was_paused",
         "_whys",
     )
 
@@ -73,7 +73,9 @@ class Failover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = self._was_paused = False
+        self._was_busy = False
+        self._lost: Address | None = None
+        """The address of the last connection, until an attempt to replace it fails."""
         self._whys: dict[Address, str] = {}
         self._backoff = BACKOFF
 
@@ -121,26 +123,27 @@ class Failover:
     def failed(self, address: Address, why: str, *, is_busy: bool = False) -> None:
         """Record a failed connection attempt. ``is_busy`` means that its handshake timed out."""
         self._was_busy |= is_busy
+        self._lost = None
         self._failures += 1
         self._whys[address] = why
         self._leave(address)
 
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
         """Record that a connection was lost after ``lived_ms`` milliseconds."""
-        if lived_ms >= LIVED_MS or self._was_paused:
-            self._failures, self._was_busy, self._was_paused = 0, False, False
+        if lived_ms >= LIVED_MS:
+            self._failures, self._was_busy = 0, False
             self._whys.clear()
             self._whys[address] = why
             self._leave(address)
         else:
             self.failed(address, why)
+        self._lost = address
 
-    def forget_failures(self) -> None:
-        """Start with a new first round, because the process was paused.
-
-        The next lost connection does not count as a failure, as ``lived_ms`` may omit the pause.
-        """
-        self._failures, self._was_paused = 0, True
+    def start_over(self, *, at_lost_node: bool) -> None:
+        """Begin a new first round, because the failures before a pause say little about now."""
+        self._failures = 0
+        if at_lost_node and self._lost in self._order:
+            self._at = self._order.index(self._lost)
 
     def moved(self, address: Address) -> None:
         """Record that the client is now connected to this address."""

@@ -16,6 +16,7 @@ and in a paused virtual machine. A change of the wall clock is treated as a paus
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from time import time
 from typing import Final
 
@@ -87,7 +88,8 @@ class PauseDetector:
         """Whether the latest refresh has reached the registry."""
         self._is_outage = False
         """Whether the refresh before the latest one did not reach the registry."""
-        self._waits_until = 0.0
+        self._refreshed_s = self._waits_until = -inf
+        """The loop times at which the latest refresh began, and the wait after a pause ends."""
 
     def limit_s(self, patience_s: float) -> float:
         """Return the time after which a caller must stop waiting for ``catch_up``."""
@@ -96,18 +98,26 @@ class PauseDetector:
     async def catch_up(self, patience_s: float) -> None:
         """Wait until the views are as current as they would be without a pause.
 
-        The wait for the registry ends ``WAIT_S`` after the pause. A call that would fail with the
-        old views can extend it to ``patience_s`` from now, unless the registry is known to be down.
+        The wait for the registry ends ``WAIT_S`` after a pause. A call that would fail with the old
+        views passes the time that it has left as ``patience_s``. It then waits longer, and starts a
+        round trip even if no pause was detected, because a short one can lose packets too.
         """
-        patient_until = self._loop.time() + min(patience_s, self._timeout_s)
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
-        while self._refresh is not None and not self._refresh.done():
-            until = self._waits_until if self._is_outage else max(self._waits_until, patient_until)
-            if (left_s := until - self._loop.time()) <= 0:
+        began_s, connection = self._loop.time(), self._channel.connection
+        may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
+        if patience_s > 0 and may_start and connection is not None and not connection.is_silent:
+            self._start_refresh(0)
+        while self._refresh is not None and self._is_refreshing:
+            patient_s = min(patience_s, WAIT_S if self._is_outage else self._timeout_s)
+            if (left_s := max(self._waits_until, began_s + patient_s) - self._loop.time()) <= 0:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
+
+    @property
+    def _is_refreshing(self) -> bool:
+        return self._refresh is not None and not self._refresh.done()
 
     def note_running(self) -> None:
         """Record that the client loop is running, and start a refresh if it was paused."""
@@ -119,6 +129,9 @@ class PauseDetector:
         self._timer.cancel()
         self._timer = self._loop.call_later(WAKE_S, self._wake)
         if elapsed_s > PAUSE_S and self._views.is_watching:
+            self.on_pause()
+            wait_s = WAIT_S if self._has_refreshed else OUTAGE_WAIT_S
+            self._waits_until = self._loop.time() + wait_s
             self._start_refresh(elapsed_s)
 
     def close(self) -> None:
@@ -132,38 +145,38 @@ class PauseDetector:
         self.note_running()
 
     def _start_refresh(self, paused_s: float) -> None:
-        self.on_pause()
         self._is_outage, self._has_refreshed = not self._has_refreshed, False
-        self._waits_until = self._loop.time() + (OUTAGE_WAIT_S if self._is_outage else WAIT_S)
+        self._refreshed_s = self._loop.time()
         if self._refresh is not None:
             self._refresh.cancel()
         self._refresh = self._loop.create_task(self._run_refresh(paused_s))
 
     async def _run_refresh(self, paused_s: float) -> None:
-        self._channel.forget_failures()
-        with suppress(TimeoutError, WaypostError):  # The old views stay in use.
-            async with asyncio.timeout(self._timeout_s):
-                connection = self._channel.connection
-                if connection is None or not await self._has_survived(connection, paused_s):
-                    await (await self._channel.connected(patient=False)).fence()
-                await self._views.loaded()  # A node responds between the parts of a snapshot.
-            self._has_refreshed = True
-
-    async def _has_survived(self, connection: Connection, paused_s: float) -> bool:
-        """Make a round trip on a connection from before the pause. Return False if it fails."""
-        contact_at = connection.last_contact_at
+        old, is_silent = self._channel.connection, False
+        contact_at = None if old is None else old.last_contact_at
 
         def abort_if_silent() -> None:
-            if connection.last_contact_at == contact_at:
-                connection.abort(f"no response after this process was paused for {paused_s:.0f} s")
+            nonlocal is_silent
+            if old is not None and paused_s * 1000 > old.welcome.deadline_ms:
+                is_silent = old.last_contact_at == contact_at
+                if is_silent:
+                    old.abort(f"no response after this process was paused for {paused_s:.0f} s")
 
         timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
-        if paused_s * 1000 < connection.welcome.deadline_ms:
-            timer.cancel()
         try:
-            await connection.fence()
-        except Unavailable:
-            return False
+            with suppress(TimeoutError, WaypostError):  # The old views stay in use.
+                async with asyncio.timeout(self._timeout_s):
+                    if old is None or not await _responds(old):
+                        await (await self._channel.reconnected(to_same_node=not is_silent)).fence()
+                    await self._views.loaded()  # A node responds between the parts of a snapshot.
+                self._has_refreshed = True
         finally:
             timer.cancel()
-        return True
+
+
+async def _responds(connection: Connection) -> bool:
+    try:
+        await connection.fence()
+    except Unavailable:
+        return False
+    return True

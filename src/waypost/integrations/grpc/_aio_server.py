@@ -43,10 +43,10 @@ async def serve(
         TypeError: An option is unknown.
     """
     meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     rejecter = load._rejecter if load else Rejecter(is_async=True)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
     server.add_generic_rpc_handlers((rejecter,))
-    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
     handlers = ExitStack()

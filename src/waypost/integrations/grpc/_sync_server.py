@@ -46,10 +46,10 @@ def serve(
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
     meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     rejecter = load._rejecter if load else Rejecter(is_async=False)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
     server.add_generic_rpc_handlers((rejecter,))
-    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     received: list[int] = []
     is_serving = True
     server.start()

@@ -97,13 +97,13 @@ async def _run(
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
     router, host = method.channel.router, method.channel.host
-    route = router.routes.get(host)
-    if route is None or route.service.must_catch_up():
-        route = await router.find_async(host)
+    route = router.routes.get(host) or await router.find_async(host)
     assert route is not None
     for sub in method.channel.subs.take_unused():
         await sub.channel.close()
     timeout_s = None if ends_s is None else max(0, ends_s - monotonic())
+    if route.service.must_catch_up():  # A silent registry must not use up the timeout.
+        await route.catch_up()
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
         await asyncio.sleep(POLL_S)
