@@ -4,7 +4,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.failover import BACKOFF, LIVED_MS, Attempt, Failover, unreachable
+from waypost._client.failover import BACKOFF, LIVED_MS, Failover, unreachable
 from waypost._protocol.addresses import ADDRESSES_MAX, Address
 
 A, B, C = (Address(name, 1) for name in "abc")
@@ -212,14 +212,3 @@ def test_slow_handshake_earns_the_longest_timeout_until_a_connection_lasts() -> 
     assert failover.next().patience == 8
     failover.lost(failover.next().address, "closed", lived_ms=60_000)
     assert failover.next().patience == 1
-
-
-def test_client_returns_to_its_node_after_a_pause() -> None:
-    failover = Failover([A, B, C], almost_one)
-    failover.moved(B)
-    failover.lost(B, "closed by the registry", 0)
-    assert failover.next().address != B
-
-    failover.start_over(at_lost_node=True)
-
-    assert failover.next() == Attempt(B, wait_ms=0, patience=1)

@@ -5,6 +5,7 @@ tests/system/processes/test_frozen_consumers.py freezes real processes.
 """
 
 import asyncio
+import socket
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -19,6 +20,7 @@ import waypost
 from waypost._client import pauses, service
 from waypost._client.registry import core_of
 from waypost._client.thread import client_loop_of
+from waypost._protocol.addresses import Address
 
 
 class Laptop:
@@ -241,3 +243,19 @@ async def test_call_that_reaches_no_instance_asks_the_registry(
         await machine.move(servers.ports[0])
 
         assert (await call("POST", "http://orders/")).status == 200
+
+
+@pytest.mark.usefixtures("patient")
+async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        async with laptop(monkeypatch) as machine:
+            channel = core_of(machine.client).channel
+            channel._connect_timeout_s = 600
+            channel._failover.learn([Address(*hung.getsockname())])
+            machine.drop_connections()
+            await machine.move(2)
+            machine.slept_s = 3_600
+
+            await (orders := machine.client.service("orders")).ready()
+
+            assert orders.pick().port == 2

@@ -16,6 +16,7 @@ sent first and in one batch. ``disconnected`` runs when the connection is lost.
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
@@ -153,11 +154,10 @@ class Channel:
                 raise self.unavailable()
             await self._changed.wait()
 
-    async def reconnected(self, *, to_same_node: bool) -> Connection:
-        """Wait for a connection after a pause of the process, which may have outlasted an outage.
+    async def reconnected(self, skip_after_s: float) -> Connection:
+        """Return a connection after a pause of the process, which may have outlasted an outage.
 
-        Pass ``to_same_node=True`` if the node may have closed the last connection only because the
-        client was silent.
+        A call is waiting, so the first node gets only ``skip_after_s`` if there is another one.
 
         Raises:
             Unavailable: The channel is closed, or all addresses have failed again.
@@ -165,11 +165,19 @@ class Channel:
         while self._connection is not None and not (self._connection.is_open or self._is_closed):
             await self._changed.wait()
         if self._connection is None:
-            self._failover.start_over(at_lost_node=to_same_node)
-            # An attempt from before the pause waits for a response that was lost long ago.
-            if self._attempt is not None and not self._attempt.expired():
-                self._attempt.reschedule(0)
+            self._failover.start_over()
+            self._interrupt_attempt()  # Its packets may have been lost during the pause.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(skip_after_s if self.has_choice else None):
+                return await self.connected(patient=False)
+        if self._connection is None:
+            self._failover.skip()
+            self._interrupt_attempt()
         return await self.connected(patient=False)
+
+    def _interrupt_attempt(self) -> None:
+        if self._attempt is not None and not self._attempt.expired():
+            self._attempt.reschedule(0)
 
     def unavailable(self) -> Unavailable:
         """Build an error that explains why there is no connection."""

@@ -59,7 +59,6 @@ class Failover:
         "_backoff",
         "_failures",
         "_given",
-        "_lost",
         "_order",
         "_random",
         "_was_busy",
@@ -74,8 +73,6 @@ class Failover:
         self._at = 0
         self._failures = 0
         self._was_busy = False
-        self._lost: Address | None = None
-        """The address of the last connection, until an attempt to replace it fails."""
         self._whys: dict[Address, str] = {}
         self._backoff = BACKOFF
 
@@ -123,7 +120,6 @@ class Failover:
     def failed(self, address: Address, why: str, *, is_busy: bool = False) -> None:
         """Record a failed connection attempt. ``is_busy`` means that its handshake timed out."""
         self._was_busy |= is_busy
-        self._lost = None
         self._failures += 1
         self._whys[address] = why
         self._leave(address)
@@ -137,13 +133,14 @@ class Failover:
             self._leave(address)
         else:
             self.failed(address, why)
-        self._lost = address
 
-    def start_over(self, *, at_lost_node: bool) -> None:
+    def start_over(self) -> None:
         """Begin a new first round, because the failures before a pause say little about now."""
         self._failures = 0
-        if at_lost_node and self._lost in self._order:
-            self._at = self._order.index(self._lost)
+
+    def skip(self) -> None:
+        """Move on to the next address without counting a failure."""
+        self._leave(self._order[self._at])
 
     def moved(self, address: Address) -> None:
         """Record that the client is now connected to this address."""

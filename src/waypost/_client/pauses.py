@@ -21,9 +21,8 @@ from time import time
 from typing import Final
 
 from waypost._client.channel import Channel
-from waypost._client.connection import Connection
 from waypost._client.live_views import LiveViews
-from waypost.errors import Unavailable, WaypostError
+from waypost.errors import WaypostError
 
 QUIET_S: Final = 1.0
 """The idle time after which the next use of a view checks for a pause.
@@ -49,10 +48,11 @@ A serverless function is paused before every request, so an outage must not cost
 time still allows for a new connection within a data center.
 """
 DEAD_AFTER_S: Final = 0.3
-"""How long a connection may stay silent after a pause that outlasted the node's deadline.
+"""How long the old connection, and then the first new one, may stay silent after a pause.
 
-The node has probably closed the connection, but a NAT gateway may drop the packet that reports it.
-The time exceeds most round trips, and leaves most of ``WAIT_S`` for a new connection.
+If the pause outlasted the node's deadline, the node has closed the old connection, but a NAT
+gateway may have dropped that packet. The time exceeds most round trips, and fits into ``WAIT_S``
+three times.
 """
 _PRECISION_S: Final = 0.25
 """The shortest time between two updates of the timer, which keeps incoming data cheap.
@@ -152,31 +152,28 @@ class PauseDetector:
         self._refresh = self._loop.create_task(self._run_refresh(paused_s))
 
     async def _run_refresh(self, paused_s: float) -> None:
-        old, is_silent = self._channel.connection, False
+        old = self._channel.connection
         contact_at = None if old is None else old.last_contact_at
 
         def abort_if_silent() -> None:
-            nonlocal is_silent
-            if old is not None and paused_s * 1000 > old.welcome.deadline_ms:
-                is_silent = old.last_contact_at == contact_at
-                if is_silent:
-                    old.abort(f"no response after this process was paused for {paused_s:.0f} s")
+            is_silent = old is not None and old.last_contact_at == contact_at
+            if old is not None and is_silent and paused_s * 1000 > old.welcome.deadline_ms:
+                old.abort(f"no response after this process was paused for {paused_s:.0f} s")
 
         timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
         try:
-            with suppress(TimeoutError, WaypostError):  # The old views stay in use.
+            with suppress(TimeoutError):  # The old views stay in use.
                 async with asyncio.timeout(self._timeout_s):
-                    if old is None or not await _responds(old):
-                        await (await self._channel.reconnected(to_same_node=not is_silent)).fence()
-                    await self._views.loaded()  # A node responds between the parts of a snapshot.
-                self._has_refreshed = True
+                    self._has_refreshed = await self._make_round_trip()
         finally:
             timer.cancel()
 
-
-async def _responds(connection: Connection) -> bool:
-    try:
-        await connection.fence()
-    except Unavailable:
+    async def _make_round_trip(self) -> bool:
+        """Wait until the node has sent all changes. Return False if the registry is unreachable."""
+        # A connection or an attempt from before the pause may fail although the registry is up.
+        for _ in range(2):
+            with suppress(WaypostError):
+                await (await self._channel.reconnected(DEAD_AFTER_S)).fence()
+                await self._views.loaded()  # A node responds between the parts of a snapshot.
+                return True
         return False
-    return True
