@@ -57,6 +57,8 @@ class Laptop:
     async def move(self, port: int) -> None:
         """Replace the only instance of "orders" with one that has the same id."""
         async with waypost.connect(":".join(self._target), cache_dir=None) as provider:
+            for instance in (await provider.resolve("orders")).instances:
+                await provider.deregister("orders", instance.id)
             await provider.register("orders", host="127.0.0.1", port=port, id="o", ttl=0)
 
 
@@ -259,3 +261,38 @@ async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch)
             await (orders := machine.client.service("orders")).ready()
 
             assert orders.pick().port == 2
+
+
+@pytest.mark.parametrize("name", ["httpx", "urllib3", "aiohttp"])
+async def test_connection_to_a_replaced_instance_is_not_reused(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async with (
+        replicas(count=1) as servers,
+        laptop(monkeypatch, servers.ports[0]) as machine,
+        caller(name, waypost.Balancer(machine.client)) as call,
+    ):
+        await call("POST", "http://orders/")
+        orders = machine.client.service("orders")
+        before = orders.records
+        await machine.move(servers.ports[0])
+        await until(lambda: orders.records not in ((), before))
+
+        await call("POST", "http://orders/")
+
+        assert servers.accepted == 2
+
+
+@pytest.mark.usefixtures("patient")
+async def test_silent_registry_leaves_time_for_an_aiohttp_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with (
+        replicas(count=1) as servers,
+        laptop(monkeypatch, servers.ports[0]) as machine,
+        caller("aiohttp", waypost.Balancer(machine.client), timeout=4) as call,
+    ):
+        await call("POST", "http://orders/")
+        machine.is_offline, machine.slept_s = True, 3_600
+
+        assert (await call("POST", "http://orders/")).status == 200

@@ -27,7 +27,7 @@ from waypost.errors import WaypostError
 QUIET_S: Final = 1.0
 """The idle time after which the next use of a view checks for a pause.
 
-The check takes about 0.1 ms, so a busy process never pays for it, and a quiet one hardly notices.
+A busy process never pays for the check, and a quiet one pays less than 0.5 ms per call.
 """
 WAKE_S: Final = 3.5
 """The longest time for which the client loop sleeps.

@@ -11,6 +11,7 @@ Example::
 import asyncio
 import copy
 import sys
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, lru_cache, partial
 from math import inf
@@ -118,10 +119,15 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         url = request.url
         host, port = url.raw_host or "", url.explicit_port
         route = router.routes.get(host) if port is None else None
-        if route is None or route.service.must_catch_up():
-            route = await router.find_async(host, port, url.scheme)
         if route is None:
-            return await handler(request)
+            if (route := await router.find_async(host, port, url.scheme)) is None:
+                return await handler(request)
+        elif route.service.must_catch_up():
+            # A silent registry must leave time for the call. A request's own timeout is not known.
+            total_s = request.session.timeout.total
+            with suppress(TimeoutError):
+                async with asyncio.timeout(total_s / 2 if total_s else None):
+                    await route.catch_up()
         if (failed := _failed.get()) is not None:
             _failed.set(None)
             if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
@@ -185,7 +191,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         )
         if self.needs_tls or scheme == "https":
             request.server_hostname = request.server_hostname or url.raw_host
-        attempt = Attempt(instance, self.connect_s, self.note_total)
+        attempt = Attempt(self.route.service.pool, endpoint, self.connect_s, self.note_total)
         try:
             response = await attempt.send(request, self._handler)
         finally:

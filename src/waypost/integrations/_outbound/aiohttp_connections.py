@@ -12,13 +12,15 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientTimeout
 from aiohttp.connector import Connection
 
+from waypost.balance import Endpoint, Pool
 from waypost.integrations._outbound.balanced_call import shorter
-from waypost.integrations._outbound.reuse import reuse_of
-from waypost.model import Instance
+from waypost.integrations._outbound.reuse import Reuse, reuse_of
 
 _attempts: Final[dict[ClientRequest, "Attempt"]] = {}
 _CHUNKED_TYPE: Final = "waypost_chunked_type"
 """The attribute of a protocol that holds the content type of its previous response, if chunked."""
+_OWNER: Final = "waypost_owner"
+"""The attribute of a protocol that holds the pool and the endpoint of its latest request."""
 
 
 class Attempt:
@@ -31,9 +33,14 @@ class Attempt:
     follows_chunks = False
 
     def __init__(
-        self, instance: Instance, connect_s: float, note_total: Callable[[float], None]
+        self, pool: Pool, endpoint: Endpoint, connect_s: float, note_total: Callable[[float], None]
     ) -> None:
-        self._instance, self.connect_s, self.note_total = instance, connect_s, note_total
+        self.pool, self.endpoint = pool, endpoint
+        self.connect_s, self.note_total = connect_s, note_total
+
+    @property
+    def _reuse(self) -> Reuse:
+        return reuse_of(self.endpoint.instance.host, self.endpoint.instance.port)
 
     async def send(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         connector: Any = request.session.connector
@@ -44,7 +51,7 @@ class Attempt:
             response = await handler(request)
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
             if self.follows_chunks:
-                reuse_of(self._instance.host, self._instance.port).note_closed()
+                self._reuse.note_closed()
             raise
         finally:
             _attempts.pop(request, None)
@@ -54,7 +61,7 @@ class Attempt:
 
     async def may_reuse(self, connection: Connection, content_type: str) -> bool:
         """Check a connection that has carried a chunked response, and close it if it is unsafe."""
-        reuse, protocol = reuse_of(self._instance.host, self._instance.port), self.protocol
+        reuse, protocol = self._reuse, self.protocol
         setattr(protocol, _CHUNKED_TYPE, None)
         try:
             self.follows_chunks = await reuse.allows_async(
@@ -84,8 +91,16 @@ class _Connector:
             self._cached = timeout, attempt.connect_s, limited
         while True:
             connection = await self._connect(req, traces=traces, timeout=limited)
-            attempt.protocol = connection.protocol
-            content_type = getattr(attempt.protocol, _CHUNKED_TYPE, None)
+            attempt.protocol = protocol = connection.protocol
+            pool, endpoint = getattr(protocol, _OWNER, (None, None))
+            if endpoint is not attempt.endpoint:
+                # aiohttp pools connections by address. If the previous instance stopped while this
+                # process was frozen, its connection may still look open.
+                if pool is not None and pool.find(endpoint.id) is not endpoint:
+                    connection.close()
+                    continue
+                setattr(protocol, _OWNER, (attempt.pool, attempt.endpoint))
+            content_type = getattr(protocol, _CHUNKED_TYPE, None)
             if content_type is None or await attempt.may_reuse(connection, content_type):
                 return connection
 
