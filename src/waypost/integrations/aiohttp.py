@@ -25,7 +25,7 @@ from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
-from waypost.integrations._outbound.aiohttp_connections import Attempt
+from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
@@ -191,11 +191,18 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         )
         if self.needs_tls or scheme == "https":
             request.server_hostname = request.server_hostname or url.raw_host
-        attempt = Attempt(self.route.service.pool, endpoint, self.connect_s, self.note_total)
+        pool = self.route.service.pool
+        attempt = Attempt(request, pool, endpoint, self.connect_s, self.note_total)
         try:
-            response = await attempt.send(request, self._handler)
+            response = await self._handler(request)
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
+            attempt.note_lost()
+            raise
         finally:
-            request.url = self._url
+            request.url = url
+            attempts.pop(request, None)
+        if "Transfer-Encoding" in response.headers:
+            attempt.note_chunks(response)
         if self.needs_tls and "Location" in response.headers:
             _keep_tls(response, url.raw_host or "")
         if self.is_idempotent and not response.content.is_eof():

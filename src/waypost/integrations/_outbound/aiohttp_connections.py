@@ -8,15 +8,15 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-import aiohttp
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientTimeout
+from aiohttp import ClientRequest, ClientResponse, ClientTimeout
 from aiohttp.connector import Connection
 
 from waypost.balance import Endpoint, Pool
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.reuse import Reuse, reuse_of
 
-_attempts: Final[dict[ClientRequest, "Attempt"]] = {}
+attempts: Final[dict[ClientRequest, "Attempt"]] = {}
+"""The attempts that wait for a response. The sender of a request removes its entry."""
 _CHUNKED_TYPE: Final = "waypost_chunked_type"
 """The attribute of a protocol that holds the content type of its previous response, if chunked."""
 _OWNER: Final = "waypost_owner"
@@ -33,31 +33,34 @@ class Attempt:
     follows_chunks = False
 
     def __init__(
-        self, pool: Pool, endpoint: Endpoint, connect_s: float, note_total: Callable[[float], None]
+        self,
+        request: ClientRequest,
+        pool: Pool,
+        endpoint: Endpoint,
+        connect_s: float,
+        note_total: Callable[[float], None],
     ) -> None:
+        """Add the attempt to ``attempts``, so that it applies when the request connects."""
         self.pool, self.endpoint = pool, endpoint
         self.connect_s, self.note_total = connect_s, note_total
+        connector: Any = request.session.connector
+        if connector is not None and not hasattr(connector, "waypost_connect"):
+            connector.connect = connector.waypost_connect = _Connector(connector.connect).connect
+        attempts[request] = self
 
     @property
     def _reuse(self) -> Reuse:
         return reuse_of(self.endpoint.instance.host, self.endpoint.instance.port)
 
-    async def send(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-        connector: Any = request.session.connector
-        if connector is not None and not hasattr(connector, "waypost_connect"):
-            connector.connect = connector.waypost_connect = _Connector(connector.connect).connect
-        _attempts[request] = self
-        try:
-            response = await handler(request)
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
-            if self.follows_chunks:
-                self._reuse.note_closed()
-            raise
-        finally:
-            _attempts.pop(request, None)
-        if "Transfer-Encoding" in response.headers and self.protocol is not None:
+    def note_lost(self) -> None:
+        """Record that the connection broke before a response arrived."""
+        if self.follows_chunks:
+            self._reuse.note_closed()
+
+    def note_chunks(self, response: ClientResponse) -> None:
+        """Record that the connection carries a chunked response."""
+        if self.protocol is not None:
             setattr(self.protocol, _CHUNKED_TYPE, response.headers.get("Content-Type", ""))
-        return response
 
     async def may_reuse(self, connection: Connection, content_type: str) -> bool:
         """Check a connection that has carried a chunked response, and close it if it is unsafe."""
@@ -82,7 +85,7 @@ class _Connector:
         """The latest timeout and connect limit, and the timeout that combines them."""
 
     async def connect(self, req: ClientRequest, traces: Any, timeout: ClientTimeout) -> Any:
-        if (attempt := _attempts.get(req)) is None:
+        if (attempt := attempts.get(req)) is None:
             return await self._connect(req, traces=traces, timeout=timeout)
         attempt.note_total(timeout.total or inf)
         original, connect_s, limited = self._cached

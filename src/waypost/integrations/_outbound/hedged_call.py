@@ -54,7 +54,8 @@ class HedgedCall(BalancedCall[_R]):
 
     def first_look_s(self) -> float:
         """Return the time before which ``look`` has no effect."""
-        wait_s = min(self.router.hedge_s or inf, HEDGE_S_MIN)
+        hedge_s = self.router.hedge_s
+        wait_s = hedge_s if hedge_s and hedge_s < HEDGE_S_MIN else HEDGE_S_MIN
         if self.ends_s < inf or self.total_s < inf:
             return min(self._began_s + wait_s, self._last_resort_s())
         return self._began_s + wait_s
