@@ -99,7 +99,7 @@ class _Connector:
             if endpoint is not attempt.endpoint:
                 # aiohttp pools connections by address. If the previous instance stopped while this
                 # process was frozen, its connection may still look open.
-                if pool is not None and pool.find(endpoint.id) is not endpoint:
+                if pool and endpoint and pool.find(endpoint.id) is not endpoint:
                     connection.close()
                     continue
                 setattr(protocol, _OWNER, (attempt.pool, attempt.endpoint))

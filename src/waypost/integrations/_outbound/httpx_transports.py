@@ -114,6 +114,22 @@ class _FollowedStream:
         await self._stream.aclose()
 
 
+class _NoBody:
+    """The stream of a request without a body.
+
+    httpx's own stream has one empty chunk, whose encoding takes about 1% of a call's CPU time.
+    """
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        raise StopAsyncIteration
+
+
 class HttpxLibrary:
     """The ``httpx`` or ``httpx2`` module, together with subclasses of its URL and stream types."""
 
@@ -121,6 +137,7 @@ class HttpxLibrary:
         self.module = module
         self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
         self.body_class: Any = as_stream_of(module, _FollowedStream)
+        self.no_body: Any = as_stream_of(module, _NoBody)()
 
 
 class TransportState(msgspec.Struct, frozen=True):
@@ -242,11 +259,16 @@ class _HttpxCall(BalancedCall[Any]):
         """
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
+        self._is_whole = isinstance(request.stream, self.library.ByteStream)
         self._scheme, self._name = request.url.scheme, request.url.host.removesuffix(".")
         self.needs_tls = self._scheme in TLS_SCHEMES
-        is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
+        is_idempotent = self._is_whole and (
             method in IDEMPOTENT_METHODS
-            or router.may_repeat(method, request.url.path, request.headers)
+            or router.may_repeat(
+                method,
+                request.url.path,
+                [name.decode("latin-1") for name, _ in request.headers.raw],  # Faster than keys().
+            )
         )
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
@@ -256,8 +278,7 @@ class _HttpxCall(BalancedCall[Any]):
     def describe(self, headers: dict[str, str]) -> CallRequest:
         request = self.request
         path, _, query = request.url.raw_path.decode().partition("?")
-        is_whole = isinstance(request.stream, self.library.ByteStream)
-        body = b"".join(request.stream) if is_whole else None
+        body = b"".join(request.stream) if self._is_whole else None
         return CallRequest(request.method, path, query, headers, body)
 
     def classify(self, error: Exception) -> Outcome:
@@ -270,7 +291,7 @@ class _HttpxCall(BalancedCall[Any]):
         return isinstance(error, self.library.TimeoutException)
 
     def can_resend(self) -> bool:
-        return isinstance(self.request.stream, self.library.ByteStream)
+        return self._is_whole
 
     def has_open_body(self, response: Any) -> bool:
         return type(response.stream) is not self.library.ByteStream
@@ -299,6 +320,8 @@ class _HttpxCall(BalancedCall[Any]):
             "raw_scheme": self._scheme.encode(),
             **pool.url_parts,
         }
+        if self.is_read and self._is_whole and not any(request.stream):
+            sent.stream = self.transport.library.no_body
         sent.headers = headers = self.library.Headers(request.headers)
         headers[TARGET_HEADER] = pool.target
         sent.extensions = {"sni_hostname": name, **request.extensions, "timeout": timeout}
