@@ -172,14 +172,23 @@ def test_only_another_name_at_this_address_is_rejected(target: str, is_rejected:
 def test_call_for_another_server_in_the_process_is_rejected() -> None:
     own, other = HookedService("search", None, None), HookedService("stock", None, None)
     target = "stock@127.0.0.1:8000"
-    own.is_started = True
+    own.note_start()
     assert rejected_target("search", target, 8000)  # The other application is only imported.
 
-    other.is_started = True
+    other.note_start()
     assert not rejected_target("search", target, 8000)
 
     other.socket = Listening("", 8001)
     assert rejected_target("search", target, 8000)
+
+
+def test_call_for_an_earlier_server_in_the_process_is_rejected() -> None:
+    earlier, own = HookedService("stock", None, 8000), HookedService("search", None, 8000)
+    earlier.note_start()
+    earlier.note_stop()
+    own.note_start()
+
+    assert rejected_target("search", "stock@127.0.0.1:8000", 8000)
 
 
 def test_server_bound_to_one_address_accepts_a_target_at_another() -> None:

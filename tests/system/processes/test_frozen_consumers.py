@@ -26,13 +26,12 @@ SERVICES = [f"service-{number}" for number in range(12)]
 FROZEN_S = [0] * 9 + [2, 5, 9]
 """The shortest freeze of each round, which also lasts until all services have moved.
 
-The last three exceed the limits after which a client reads its socket first, asks the registry, and
-has lost its connection.
+The last three exceed the limits after which a client reads its socket first, makes a round trip,
+and has lost its connection.
 """
 
 
-@asynccontextmanager
-async def serving(name: str, port: int, registry: str, strays: list[str]) -> AsyncIterator[None]:
+def hooked_server(name: str, port: int, registry: str, strays: list[str]) -> Any:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "http":
             if (wanted := (await receive())["body"].decode()) != name:
@@ -43,12 +42,19 @@ async def serving(name: str, port: int, registry: str, strays: list[str]) -> Asy
     hooked = waypost.asgi.registered(app, name, registry=registry, port=port)
     server: Any = uvicorn.Server(uvicorn.Config(hooked, port=port, log_config=None, ws="none"))
     server.capture_signals = nullcontext
-    task = asyncio.create_task(server.serve())
+    return server
+
+
+@asynccontextmanager
+async def serving(ports: list[int], registry: str, strays: list[str]) -> AsyncIterator[None]:
+    servers = [hooked_server(*each, registry, strays) for each in zip(SERVICES, ports, strict=True)]
+    running = asyncio.gather(*(server.serve() for server in servers))
     try:
         yield
     finally:
-        server.should_exit = True
-        await task
+        for server in servers:
+            server.should_exit = True
+        await running
 
 
 async def post_to_all(consumer: asyncio.subprocess.Process) -> list[str]:
@@ -82,9 +88,7 @@ async def test_thousand_posts_after_a_thaw_reach_their_services(
 
         for frozen_s in [None, *FROZEN_S]:
             ports.append(ports.pop(0))
-            async with AsyncExitStack() as servers:
-                for name, port in zip(SERVICES, ports, strict=True):
-                    await servers.enter_async_context(serving(name, port, address, strays))
+            async with serving(ports, address, strays):
                 wanted = [[port] for port in ports]
                 await until(lambda: [[i.port for i in v.instances] for v in views] == wanted)  # noqa: B023
                 await asyncio.sleep(frozen_s or 0)

@@ -170,18 +170,21 @@ class ServerRegistration:
         the delay. ``program`` is the server's event loop. The process cannot serve while that loop
         is blocked, and the registration ends when it is closed.
         """
-        options, self._hooked.is_started = self._options(), True
+        self._hooked.note_start()
+        options = self._options()
         if options is None or self.is_running:
             return
 
         def run() -> None:
             while (found := self._search(find)) is not None and serve(found):
                 _log_visibly(f"Waypost deregistered {self.name}, because its server has stopped.")
+                self._hooked.note_stop()
                 self._hooked.socket = self._registration = None
                 self._is_searching, self._why_critical = True, ""
 
         def serve(found: Listening) -> bool:
             """Keep the server registered. Return True if the process may start another one."""
+            self._hooked.note_start()
             self._hooked.socket = found
             if options.static is not None:
                 log.warning(
@@ -213,6 +216,7 @@ class ServerRegistration:
 
         Pass ``drain=True`` only if the server keeps serving requests during this call.
         """
+        self._hooked.note_stop()
         if self._has_ended is not None and self.is_running:
             if not self._stopping.is_set:
                 self._drains = drain

@@ -5,7 +5,9 @@ server's address. A process can have hooks for several names, on one application
 servers, so the other name is accepted if its hook may belong to the same server.
 """
 
+from math import inf
 from socket import gethostname
+from time import monotonic
 from typing import Final
 from urllib.parse import unquote
 from weakref import WeakSet
@@ -30,16 +32,28 @@ class HookedService:
     """The name and address of one hook in this process.
 
     Attributes:
-        is_started: Whether the hook has begun to register its server.
         socket: The address that the server listens on, once the hook has found it.
     """
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
         self.service, self._host, self._port = service, host, port
-        self.is_started = False
+        self._started_s = self._stopped_s = inf
         self.socket: Listening | None = None
         _hooks.add(self)
+
+    def note_start(self) -> None:
+        """Record that the hook has begun to register its server."""
+        if not self.is_running:
+            self._started_s, self._stopped_s = monotonic(), inf
+
+    def note_stop(self) -> None:
+        """Record that the hook's server is stopping."""
+        self._stopped_s = min(self._stopped_s, monotonic())
+
+    @property
+    def is_running(self) -> bool:
+        return self._started_s < self._stopped_s == inf
 
     @property
     def port(self) -> int | None:
@@ -59,8 +73,9 @@ class HookedService:
 
     def may_share_server(self, other: "HookedService", port: int) -> bool:
         """Return True if the other hook may serve a call for ``port`` that has reached this one."""
-        is_only_imported = self.is_started and not other.is_started
-        return other.port in (None, port) and not is_only_imported
+        # A hook that never ran together with this one belongs to an unused or an earlier server.
+        have_overlapped = other._started_s < inf and other._stopped_s > self._started_s
+        return other.port in (None, port) and (have_overlapped or self._started_s == inf)
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
@@ -85,6 +100,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
         return ""
     hooks = tuple(_hooks)
     own = [hook for hook in hooks if hook.service == own_service]
+    own = [hook for hook in own if hook.is_running] or own
     own = [hook for hook in own if hook.port == port] or own
     others = [hook for hook in hooks if hook.service == service]
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
