@@ -4,6 +4,7 @@ import signal
 import socket
 import sys
 import textwrap
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -207,12 +208,12 @@ def test_one_whose_id_was_taken_over_stands_down_when_it_hears_of_it(
     data = str(tmp_path / "data")
     with world.serving("--data-dir", data) as registry:
         server = registry.native
-        with (
-            world.running(*arguments, server=server) as older,
-            world.running(*arguments, server=server) as newer,
-        ):
-            incarnations = {running: running.line()["incarnation"] for running in (older, newer)}
-            loser, winner = sorted(incarnations, key=lambda running: incarnations[running])
+        with ExitStack() as stack:
+            # A command that is taken over before it has printed its registration prints none.
+            loser = stack.enter_context(world.running(*arguments, server=server))
+            loser.line()
+            winner = stack.enter_context(world.running(*arguments, server=server))
+            winner.line()
             registry.send(signal.SIGKILL)  # both say on the next connection which life they are
             registry.finish()
             with world.serving(
