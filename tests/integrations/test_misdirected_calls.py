@@ -132,14 +132,29 @@ async def test_application_with_two_hooks_accepts_both_names(names: tuple[str, s
         assert (await call("POST", "http://orders/", b"1")).status == 200
 
 
+async def test_name_that_the_process_registers_is_accepted_until_it_leaves() -> None:
+    async with (
+        waypost.testing.registry() as registry,
+        waypost.connect(registry.address, cache_dir=None) as client,
+        hooked("billing") as (port, _),
+        caller("httpx async", orders_at(port)) as call,
+    ):
+        async with client.register("Orders", host="127.0.0.1", port=port):
+            assert (await call("POST", "http://orders/", b"1")).status == 200
+
+        with pytest.raises(Exception, match="has rejected the call"):
+            await call("POST", "http://orders/", b"1")
+
+
 async def test_simple_consumer_retries_a_rejected_post() -> None:
     def post_twice(*ports: int) -> list[str]:
-        with waypost.ServiceRegistry(embedded=True) as registry:
-            for port in ports:
-                registry.register("orders", f"http://127.0.0.1:{port}")
-            with waypost.ServiceConsumer("orders", registry, policy="round_robin") as consumer:
-                urls = [consumer.get_service_url() for _ in range(2)]
-                return [consumer.call_service(url, "POST", content=b"1").text for url in urls]
+        addresses = ",".join(f"127.0.0.1:{port}" for port in ports)
+        with (
+            waypost.ServiceRegistry(f"static:orders={addresses}") as registry,
+            waypost.ServiceConsumer("orders", registry, policy="round_robin") as consumer,
+        ):
+            urls = [consumer.get_service_url() for _ in range(2)]
+            return [consumer.call_service(url, "POST", content=b"1").text for url in urls]
 
     async with hooked("billing") as (reused, stray), hooked("orders") as (port, _):
         assert await asyncio.to_thread(post_twice, reused, port) == ["orders"] * 2

@@ -20,6 +20,7 @@ This module performs no I/O and reads no clock.
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal
+from weakref import WeakSet
 
 import msgspec
 
@@ -37,7 +38,7 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.model import Health, Instance, Revision, SessionId
+from waypost.model import Health, Instance, Revision, ServiceName, SessionId
 
 RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
 """The state of a registration. See ``Registration.state``."""
@@ -138,10 +139,11 @@ class Due(msgspec.Struct, frozen=True, eq=False):
 class DesiredState:
     """The desired state of all instances of one client."""
 
-    __slots__ = ("_instances",)
+    __slots__ = ("__weakref__", "_instances")
 
     def __init__(self) -> None:
         self._instances: dict[tuple[str, str], DesiredInstance] = {}
+        _states.add(self)
 
     def __iter__(self) -> Iterator[DesiredInstance]:
         return iter(list(self._instances.values()))
@@ -356,3 +358,15 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
         register = Register(instance, desired.session, desired.health, desired.why)
     checks = checks_for(instance, desired.checks)
     return register if checks is None else RegisterChecked(register, checks)
+
+
+_states: Final[WeakSet[DesiredState]] = WeakSet()
+
+
+def is_registered_here(service: ServiceName, port: int) -> bool:
+    """Return True if a client of this process registers a service at a port."""
+    return any(
+        (each.instance.service, each.instance.port) == (service, port) and not each.has_ended
+        for state in tuple(_states)
+        for each in state
+    )

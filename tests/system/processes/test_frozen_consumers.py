@@ -34,7 +34,8 @@ and has lost its connection.
 def hooked_server(name: str, port: int, registry: str, strays: list[str]) -> Any:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "http":
-            if (wanted := (await receive())["body"].decode()) != name:
+            wanted = (await receive())["body"].decode()
+            if scope["method"] == "POST" and wanted != name:  # Other hooks may probe the port.
                 strays.append(f"{name} received a call for {wanted}")
             await send({"type": "http.response.start", "status": 200, "headers": []})
             await send({"type": "http.response.body", "body": name.encode()})

@@ -2,7 +2,8 @@
 
 A hook rejects a call if its target (see ``_call_target``) has another service's name and this
 server's address. A process can have hooks for several names, on one application or on several
-servers, so the other name is accepted if its hook may belong to the same server.
+servers, so the other name is accepted if its hook may belong to the same server. It is also
+accepted if the process itself has registered that name at the port.
 """
 
 from math import inf
@@ -12,6 +13,7 @@ from typing import Final
 from urllib.parse import unquote
 from weakref import WeakSet
 
+from waypost._client.desired_state import is_registered_here
 from waypost._client.host_names import is_ip_address
 from waypost._client.own_host import may_be_local
 from waypost.errors import Invalid
@@ -105,6 +107,8 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     others = [hook for hook in hooks if hook.service == service]
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
     if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
+        return ""
+    if is_registered_here(service, port):
         return ""
     return target if any(hook.is_at(host.strip("[]"), port) for hook in own) else ""
 
