@@ -267,8 +267,7 @@ def test_doctor_checks_the_disk_and_names_the_process_on_a_port(machine: Machine
     findings = {each["check"]: each["what"] for each in json.loads(doctor.out)["findings"]}
     assert findings["fsync"].startswith("p50")
     assert f"in use by process {ready['pid']}" in findings["data"]
-    holder = "another process" if IS_WINE else "a Waypost node"
-    assert f"Port {port} is in use by {holder}" in findings["native port"]
+    assert f"Port {port} is in use by a Waypost node" in findings["native port"]
 
 
 def test_errors_name_the_cause(machine: Machine) -> None:
