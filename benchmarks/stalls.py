@@ -22,9 +22,9 @@ from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.garbage import collect_garbage, tune_gc
-from waypost._server.registry.scheduler import scheduler
-from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.runtime.event_loop import new_event_loop
+from waypost._server.runtime.garbage import collect_garbage, tune_gc
+from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 
 COUNT = 50_000

@@ -96,7 +96,7 @@ os.environ.pop("WAYPOST", None)
 def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.AbstractEventLoop]:
     """Choose the event loop of an async test."""
     if _entry_for(request.path, ON_SERVER_LOOP):
-        from waypost._server.transport.event_loop import new_event_loop
+        from waypost._server.runtime.event_loop import new_event_loop
 
         return new_event_loop
     return asyncio.new_event_loop

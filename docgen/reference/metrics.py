@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from docgen.reference.markdown import code, codes, prose, table
-from waypost._server.registry.diagnostics.node_metrics import SERVICES_MAX
+from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
+from waypost._server.features.traffic.views import EXPORTED_MAX
 from waypost._server.registry.metrics import GROUPS
-from waypost._server.registry.traffic.views import EXPORTED_MAX
 
 
 def page() -> Iterator[str]:

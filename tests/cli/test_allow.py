@@ -12,8 +12,8 @@ from waypost._protocol.identities import Grants, grants_text
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
+from waypost._server.features.access import identities
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.registry.operations import identities
 
 OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
 

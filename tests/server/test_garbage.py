@@ -2,7 +2,7 @@
 
 import pytest
 
-from waypost._server.garbage import is_full_collection_due
+from waypost._server.runtime.garbage import is_full_collection_due
 
 
 @pytest.mark.parametrize(

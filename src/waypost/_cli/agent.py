@@ -23,8 +23,8 @@ from waypost._cli.terminal import warn
 from waypost._client import signals
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost._server.transport.allowed_addresses import Network
-from waypost._server.transport.event_loop import new_event_loop
 from waypost._server.transport.fd_limits import raise_files_max
 
 _PORT = click.IntRange(0, 65_535)

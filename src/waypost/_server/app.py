@@ -23,6 +23,11 @@ from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import open_node
 from waypost._server.cluster.traffic_relay import TrafficRelay
 from waypost._server.config import ServerConfig
+from waypost._server.features.access.securing import wait_until_secured
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.features.checks.script_probe import Scripts
+from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.listeners import (
     HttpListener,
     Listener,
@@ -35,19 +40,14 @@ from waypost._server.listeners import (
 )
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.runner import CheckRunner
-from waypost._server.probes.script_probe import Scripts
-from waypost._server.registry.diagnostics.monitor import Monitor
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.securing import wait_until_secured
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
-from waypost._server.transport.event_loop import new_event_loop
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid

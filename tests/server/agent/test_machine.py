@@ -12,9 +12,9 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.wire import AgentQuery
 from waypost._server.agent import checks
 from waypost._server.api.dns.message import Question, read_query
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.probe_result import ProbeResult
-from waypost._server.registry.operations import agents
+from waypost._server.features.checks import agent_sessions as agents
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
 
 HOST = "127.0.0.7"
 

@@ -4,7 +4,7 @@ from tests.server.api.mounted import Mounted
 from tests.server.api.rest.world import until
 
 from waypost._server.api.xds.endpoints import HEALTHY, endpoints_of
-from waypost._server.registry.chunking import at_once
+from waypost._server.runtime.chunking import at_once
 
 JSON = {"accept": "application/json"}
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'

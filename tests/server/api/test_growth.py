@@ -16,7 +16,7 @@ from waypost._server.api.consul import unsupported
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
-from waypost._server.registry import scheduler
+from waypost._server.runtime import scheduler
 
 FEW, MANY = 100, 6_400
 

@@ -17,7 +17,7 @@ from waypost._protocol import field_limits, wire
 from waypost._protocol.commands import PutCheck, PutKey, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
 from waypost._server.api.nacos.connected_client import ConnectedClient
-from waypost._server.registry.operations import keys
+from waypost._server.features import keys
 from waypost.errors import Invalid
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, EUREKA_BODY_BYTES_MAX, JSON_VALUES_MAX

@@ -13,8 +13,8 @@ from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.versions import V2
+from waypost._server.features.traffic import routing
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
-from waypost._server.registry.operations import routing
 from waypost.errors import Invalid, Rejected
 
 SPLIT = "/api/v1/splits/orders"

@@ -16,7 +16,7 @@ from tests.server.api.mounted import Mounted, mounted
 from waypost._protocol.commands import Command, PutKey, Register, SetHealth
 from waypost._protocol.queries import select
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 
 STALL_MS_MAX = 50

@@ -25,8 +25,8 @@ from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._server.features.traffic.store import SLOT_S
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
-from waypost._server.registry.traffic.store import SLOT_S
 
 
 class Lab:

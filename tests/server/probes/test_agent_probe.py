@@ -8,8 +8,8 @@ from waypost import Check, Invalid
 from waypost._client.check import complete_checks
 from waypost._protocol import health_checks
 from waypost._protocol.agents.descriptions import as_meta
-from waypost._server.probes.agent_probe import judge
-from waypost._server.probes.http_probe import HttpResponseReader, request_of
+from waypost._server.features.checks.agent_probe import judge
+from waypost._server.features.checks.http_probe import HttpResponseReader, request_of
 
 PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 

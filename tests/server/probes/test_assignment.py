@@ -12,7 +12,12 @@ from waypost._protocol.commands import LogBatch, Register
 from waypost._protocol.health_checks import Check
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
-from waypost._server.probes.assignment import from_outside, owner_of, required_node, seed_of
+from waypost._server.features.checks.assignment import (
+    from_outside,
+    owner_of,
+    required_node,
+    seed_of,
+)
 from waypost.model import Instance
 
 

@@ -9,11 +9,11 @@ from tests.server.api.rest.world import until
 
 from waypost._protocol.health_checks import Check
 from waypost._server.cluster.startup import NodeConfig, open_node
-from waypost._server.probes import runner as runner_module
-from waypost._server.probes.peer_probes import PeerProbes
-from waypost._server.probes.probe_result import ProbeResult
-from waypost._server.probes.runner import CheckRunner
-from waypost._server.probes.schedule import second_s
+from waypost._server.features.checks import runner as runner_module
+from waypost._server.features.checks.peer_probes import PeerProbes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.features.checks.schedule import second_s
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unavailable

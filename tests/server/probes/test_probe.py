@@ -12,9 +12,9 @@ from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, resp
 
 from waypost._client.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
-from waypost._server.probes import grpc_probe, http_probe
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.probe_result import ProbeResult
+from waypost._server.features.checks import grpc_probe, http_probe
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 

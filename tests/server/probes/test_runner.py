@@ -15,11 +15,11 @@ from tests.server.probes.servers import hangs, ok, target
 from waypost._protocol.commands import Command, OpenLockSession, PutCheck
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.cluster.startup import NodeConfig, open_node
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.runner import CheckRunner
-from waypost._server.registry import scheduler
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime import scheduler
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, Record

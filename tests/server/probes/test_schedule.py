@@ -4,7 +4,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
-from waypost._server.probes.schedule import appears_in_s, judge, needs_second, next_s, second_s
+from waypost._server.features.checks.schedule import (
+    appears_in_s,
+    judge,
+    needs_second,
+    next_s,
+    second_s,
+)
 
 INTERVALS = st.integers(1_000, 120_000)
 FRACTIONS = st.floats(0, 1, exclude_max=True)

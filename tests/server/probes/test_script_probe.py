@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from waypost._protocol.health_checks import Check
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.probe_result import ProbeResult
-from waypost._server.probes.script_probe import PRINTED_BYTES_MAX, Scripts
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.script_probe import PRINTED_BYTES_MAX, Scripts
 from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import OUTPUT_BYTES_MAX
 

@@ -12,7 +12,7 @@ from waypost._protocol.wire import Inspect
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.diagnostics.history import changes_of, service_at
+from waypost._server.features.diagnostics.history import changes_of, service_at
 from waypost.errors import Invalid, TooOld
 from waypost.model import Instance
 

@@ -2,7 +2,7 @@
 
 from tests.integrations.replicas import until
 
-from waypost._server.registry.load_rounds import FRAMES_PER_S, LoadRounds
+from waypost._server.features.traffic.load_rounds import FRAMES_PER_S, LoadRounds
 from waypost.model import LoadReport
 
 

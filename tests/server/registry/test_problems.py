@@ -6,9 +6,9 @@ import pytest
 from tests.server.engine.etcd.world import until
 
 from waypost._protocol.problems import NodeProblem
-from waypost._server.registry.diagnostics.monitor import WINDOW_NS, RecentIncrease
-from waypost._server.registry.problems import STARTING_NS, Problems
-from waypost._server.registry.ticker import Ticker
+from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
+from waypost._server.runtime.problems import STARTING_NS, Problems
+from waypost._server.runtime.ticker import Ticker
 
 
 def test_lasting_problem_is_logged_once_and_a_brief_one_never(

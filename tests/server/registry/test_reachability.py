@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.integrations.replicas import until
 
-from waypost._server.registry.operations.reachability import (
+from waypost._server.features.checks.reachability import (
     QUEUED_MAX,
     TESTS_PER_S_MAX,
     BackgroundTests,
@@ -42,7 +42,7 @@ async def test_addresses_are_skipped_while_the_queue_is_full() -> None:
 async def test_oldest_unreported_failure_is_dropped_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("waypost._server.registry.operations.reachability._RETAINED_MAX", 1)
+    monkeypatch.setattr("waypost._server.features.checks.reachability._RETAINED_MAX", 1)
     caplog.set_level("INFO", "waypost.server")
     tests = BackgroundTests(Reachability(Dialer()))
 

@@ -6,10 +6,10 @@ from time import thread_time
 
 import pytest
 
-from waypost._server.registry.chunking import cooperatively, pause
 from waypost._server.registry.reads import shared
 from waypost._server.registry.reads.shared import SharedResponses, Version
-from waypost._server.registry.scheduler import TIME_SLICE_S, Priority, Wakeup, scheduler
+from waypost._server.runtime.chunking import cooperatively, pause
+from waypost._server.runtime.scheduler import TIME_SLICE_S, Priority, Wakeup, scheduler
 
 
 def work(seconds: float) -> None:

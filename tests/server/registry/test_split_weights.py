@@ -7,8 +7,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from waypost._protocol.routing import RoutingRule
-from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.split_weights import HEAVIEST, fractions_of, weights_of
+from waypost._server.runtime.chunking import at_once
 
 OWN_WEIGHTS = st.lists(st.floats(0.01, 65_535), min_size=1, max_size=60)
 

@@ -21,9 +21,9 @@ from waypost._protocol.traffic import (
     TrafficReport,
     bucket_of,
 )
-from waypost._server.registry.diagnostics.ranking import ORDERS
-from waypost._server.registry.traffic import reports, store, views
-from waypost._server.registry.traffic.reports import Traffic, validate_report
+from waypost._server.features.diagnostics.ranking import ORDERS
+from waypost._server.features.traffic import reports, store, views
+from waypost._server.features.traffic.reports import Traffic, validate_report
 from waypost.errors import Invalid, Overloaded
 from waypost.model import Instance, Record
 

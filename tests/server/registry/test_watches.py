@@ -14,8 +14,8 @@ from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Watches
+from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 
 

@@ -41,10 +41,9 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
+from waypost._server.features.access import issuers, trusted_issuers, workload_logins
+from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.registry.auth import issuers
-from waypost._server.registry.operations import trusted_issuers, workload_logins
-from waypost._server.registry.operations.workload_logins import WorkloadLogins
 from waypost._server.registry.sessions import liveness
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable
 

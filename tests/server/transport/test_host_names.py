@@ -19,9 +19,9 @@ from waypost._protocol.host_port import split_host_port
 from waypost._server.app import Server
 from waypost._server.cluster import bootstrap
 from waypost._server.config import NodeConfig, ServerConfig
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.probes.probe import Probes
-from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest, encode
 

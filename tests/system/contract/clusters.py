@@ -28,7 +28,7 @@ from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.errors import Unavailable, WaypostError
 
 _T = TypeVar("_T")

@@ -18,7 +18,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.registry.operations.keys import KeyOperations
+from waypost._server.features.keys import KeyOperations
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 

@@ -33,7 +33,7 @@ from waypost._client.rng import random
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.balance import POLICIES, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record

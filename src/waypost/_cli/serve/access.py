@@ -21,11 +21,11 @@ from waypost._protocol.ip import is_loopback
 from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.config import NATIVE_PORT
+from waypost._server.features.access.identities import INVITE_MS
 from waypost._server.pki.cluster_secret import generate_invite
 from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.identities import INVITE_MS
 from waypost._server.registry.operations.services import write_for
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost.errors import WaypostError

@@ -50,9 +50,9 @@ from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
-from waypost._server.garbage import collect_garbage, tune_gc
-from waypost._server.registry.scheduler import scheduler
-from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.runtime.event_loop import new_event_loop
+from waypost._server.runtime.garbage import collect_garbage, tune_gc
+from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError
 

@@ -9,5 +9,5 @@ adds the parts that need a process on the machine:
 - ``tunnels`` carries HTTP requests over the native port.
 - ``journal`` repeats the registrations that the registry has missed or lost.
 
-``app`` combines them. ``registry/operations/agents.py`` is the registry's side.
+``app`` combines them. ``features/checks/agent_sessions.py`` is the registry's side.
 """

@@ -15,9 +15,9 @@ from msgspec import structs
 from waypost._client.rng import random
 from waypost._protocol.commands import ReportCheck
 from waypost._protocol.health_checks import CheckKey, CheckState, CheckStatus, cut_output
-from waypost._server.probes.probe import Probes
-from waypost._server.probes.probe_result import ProbeResult
-from waypost._server.probes.schedule import SOON_S, appears_in_s, judge, next_s, second_s
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
 from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import ITEMS_MAX
 

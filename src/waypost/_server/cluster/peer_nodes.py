@@ -28,8 +28,8 @@ from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.features.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.pki.node_keys import peer_credentials
-from waypost._server.registry.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (

@@ -29,11 +29,11 @@ from waypost._client.live_views import HOLD_S
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Site, Updates
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, TooStale, WaypostError
 from waypost.model import Query, Record, Revision, validate_instance
 

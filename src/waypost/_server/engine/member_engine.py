@@ -21,7 +21,7 @@ from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
-from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
+from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied

@@ -17,7 +17,7 @@ from waypost._consensus.epochs.step import MemberStatus
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
+from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost.errors import WaypostError
 
 

@@ -24,6 +24,8 @@ from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.features.traffic.load_rounds import LoadRounds
+from waypost._server.features.traffic.reports import Traffic
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import ConnectionTracker
@@ -31,22 +33,20 @@ from waypost._server.registry.clients import Clients
 from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
-from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.registry.problems import Problems
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
-from waypost._server.registry.ticker import Ticker
-from waypost._server.registry.traffic.reports import Traffic
 from waypost._server.registry.writes.admission import Admission, Kind
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
+from waypost._server.runtime.problems import Problems
+from waypost._server.runtime.ticker import Ticker
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import ReadOnly, Unavailable, WaypostError
 from waypost.model import Attachment, Revision

@@ -5,12 +5,12 @@ from typing import Final
 
 from waypost._protocol.name_caches import trim_name_caches
 from waypost._server.catalog.state import Applied, Catalog
-from waypost._server.registry.diagnostics.consumers import Consumers
+from waypost._server.registry.consumers import Consumers
 from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Revision, ServiceName
 
 BOOKMARK_NS: Final = 10_000_000_000

@@ -16,7 +16,7 @@ from typing import Final, TypeVar, cast
 
 from waypost._client.backoff import Backoff
 from waypost._client.rng import random
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively
 from waypost._server.sync.backend import Backend
 from waypost._server.sync.disappearances import DOUBT_S
 from waypost._server.sync.dubbo_mapping import missing_mappings

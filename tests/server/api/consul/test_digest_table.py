@@ -6,7 +6,7 @@ import pytest
 from tests.server.api.mounted import Mounted
 
 from waypost._server.api.consul.blocking_queries import DigestTable, tags_digest
-from waypost._server.registry import scheduler
+from waypost._server.runtime import scheduler
 
 
 async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_told(

@@ -16,7 +16,7 @@ from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.registry.scheduler import (
+from waypost._server.runtime.scheduler import (
     TIME_SLICE_S,
     Callback,
     Priority,

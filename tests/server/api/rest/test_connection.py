@@ -9,7 +9,7 @@ from tests.server.api.rest.world import INSTANCE, World, of
 from waypost._server.api.http_server.responses import head_of
 from waypost._server.api.rest.app import RestApi
 from waypost._server.registry.freshness import Freshness
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Unavailable
 
 ALIVE = b'{"status":"alive"}'

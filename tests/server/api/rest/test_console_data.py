@@ -15,8 +15,8 @@ from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.traffic import Counts
 from waypost._protocol.wire import AccessRequest, AgentReport
 from waypost._server.cluster.startup import NodeConfig
+from waypost._server.features.traffic.store import SLOT_S, Reporter
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
-from waypost._server.registry.traffic.store import SLOT_S, Reporter
 
 
 async def test_libraries_are_unmodified_compressed_and_cached(world: World) -> None:

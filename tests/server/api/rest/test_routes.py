@@ -7,7 +7,7 @@ import pytest
 from tests.server.api.rest.world import INSTANCE, World, of, until
 
 from waypost._protocol.wire import Verified
-from waypost._server.registry.operations.reachability import Reachability
+from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.status import status_of
 from waypost.model import Health

@@ -12,7 +12,7 @@ from waypost._server.api.xds.endpoints import (
     localities_of,
     numeric,
 )
-from waypost._server.registry.chunking import at_once
+from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Record, resolvable
 
 

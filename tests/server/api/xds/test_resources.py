@@ -27,7 +27,7 @@ from waypost._server.api.xds.resources import (
 )
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response
-from waypost._server.registry.chunking import at_once
+from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid
 
 CLASSES: dict[str, Any] = {

@@ -25,7 +25,7 @@ from waypost._server.api.xds.resources import (
     assignments_of,
 )
 from waypost._server.api.xds.sotw import SotwStream
-from waypost._server.registry.chunking import at_once
+from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 
 PINNED = "orders:v=2"

@@ -12,9 +12,9 @@ from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.etcd.restores import read_registry_id
+from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.registry.diagnostics.monitor import Monitor
 from waypost.errors import CorruptData
 
 

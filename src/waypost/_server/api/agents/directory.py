@@ -19,8 +19,8 @@ from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKe
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable, resolvable
 
 DELETED_MAX: Final = 2_048

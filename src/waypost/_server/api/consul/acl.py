@@ -14,8 +14,8 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.features.access.workload_logins import current_workload
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.operations.workload_logins import current_workload
 
 _BODY_BYTES_MAX: Final = 8 << 10
 """The maximum size of a login request. It is small because the client is unauthenticated."""

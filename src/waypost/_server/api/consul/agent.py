@@ -79,8 +79,8 @@ from waypost._server.api.consul.names import (
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"

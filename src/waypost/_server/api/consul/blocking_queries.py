@@ -32,11 +32,11 @@ from waypost._client.rng import random
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
-from waypost._server.registry.scheduler import Wakeup, scheduler
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost.model import Record, Revision, ServiceName
 
 TIMED: Final = 1 << 50

@@ -28,14 +28,14 @@ from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
-from waypost._server.registry.chunking import cooperatively, json_array
-from waypost._server.registry.operations.agents import ForwardingAgent
-from waypost._server.registry.operations.checks import validate_check_command
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.checks.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import (
     TooStale,
     Unavailable,

@@ -48,9 +48,9 @@ from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
 from waypost.model import dotted_name
 

@@ -37,9 +37,9 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import (
     Instance,
     Record,

@@ -19,7 +19,7 @@ from waypost._server.api.consul.filters import (
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response
-from waypost._server.registry.chunking import cooperatively, json_array, sorted_cooperatively
+from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
 _Encoded = tuple[str, str, bytes]

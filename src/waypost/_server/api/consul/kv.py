@@ -19,7 +19,7 @@ from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively
+from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 from waypost.model._limits import VALUE_BYTES_MAX

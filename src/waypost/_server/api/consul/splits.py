@@ -14,8 +14,8 @@ from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import ServiceEntry
 from waypost._server.api.consul.filters import Datum
 from waypost._server.interop.split_meta import NOTE_KEY, note_of
-from waypost._server.registry.chunking import cooperatively, in_slices, json_array
 from waypost._server.registry.reads.split_weights import Candidate, weights_of
+from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
 from waypost.model import is_pickable, is_resolvable
 
 

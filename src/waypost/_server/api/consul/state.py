@@ -18,11 +18,11 @@ from waypost._server.api.consul.blocking_queries import (
 )
 from waypost._server.api.consul.catalog_view import CatalogView, may_change, precedence, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 

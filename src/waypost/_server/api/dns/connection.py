@@ -15,7 +15,7 @@ from waypost._server.api.dns.message import HEADER
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Overloaded
 

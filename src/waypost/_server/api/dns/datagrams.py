@@ -22,7 +22,7 @@ from waypost._server.api.dns.message import QUERY_BYTES_MAX, Question
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
-from waypost._server.registry.scheduler import TIME_SLICE_S
+from waypost._server.runtime.scheduler import TIME_SLICE_S
 
 log = logging.getLogger("waypost.api.dns")
 

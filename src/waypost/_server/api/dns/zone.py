@@ -60,8 +60,8 @@ from waypost._server.api.dns.names import (
 )
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.catalog.rows import Row, by_version, unpack
-from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.split_weights import fractions_of, weights_of
+from waypost._server.runtime.chunking import at_once
 from waypost.model import Record, dotted_name, is_pickable, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000

@@ -41,15 +41,15 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import (
+from waypost._server.registry.reads.shared import SharedResponses, Version
+from waypost._server.registry.views.instance_index import InstanceIndex
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import (
     cooperatively,
     joined,
     json_array,
     sorted_cooperatively,
 )
-from waypost._server.registry.reads.shared import SharedResponses, Version
-from waypost._server.registry.views.instance_index import InstanceIndex
-from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
     Change,
     ChangeKind,

@@ -18,8 +18,8 @@ from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import AnyRoute, PathRoutes, Router
-from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.api.http")

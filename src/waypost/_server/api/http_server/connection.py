@@ -33,12 +33,12 @@ from waypost._server.api.http_server.request import (
     RequestHead,
 )
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
-from waypost._server.registry.operations.agents import ForwardingAgent
-from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
 

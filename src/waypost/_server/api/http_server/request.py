@@ -8,9 +8,9 @@ import msgspec
 
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.responses import BufferedResponse, Header, framed_head
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.operations.agents import ForwardingAgent
 
 BODY_BYTES_HELD: Final = 65_536
 """The number of request body bytes that may be buffered before the connection stops reading.

@@ -11,10 +11,10 @@ from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.request import Request
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ConnectionTracker
-from waypost._server.registry.operations.agents import ForwardingAgent
-from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import (
     BACKLOG,

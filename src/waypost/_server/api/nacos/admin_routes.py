@@ -19,7 +19,7 @@ from waypost._server.api.nacos.payloads import NotServed
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
 from waypost._server.interop.nacos.names import PUBLIC, NacosName
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import UnknownService
 
 _Fields = dict[str, object]

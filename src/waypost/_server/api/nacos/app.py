@@ -36,10 +36,10 @@ from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.interop.nacos.instances import host_of, id_of, meta_of, timeouts_ms
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
     Invalid,
     Unauthenticated,

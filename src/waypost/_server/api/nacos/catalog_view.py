@@ -26,7 +26,9 @@ from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost,
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._server.interop.split_meta import NOTE_KEY, note_of
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.chunking import (
+from waypost._server.registry.reads.split_weights import weights_of
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import (
     Steps,
     at_once,
     batches,
@@ -34,8 +36,6 @@ from waypost._server.registry.chunking import (
     in_slices,
     is_large,
 )
-from waypost._server.registry.reads.split_weights import weights_of
-from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, ServiceName
 

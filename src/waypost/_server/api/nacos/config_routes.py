@@ -29,8 +29,8 @@ from waypost._server.api.nacos.payloads import (
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.interop.nacos.names import PUBLIC
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 
 _EARLY_MS: Final = 500

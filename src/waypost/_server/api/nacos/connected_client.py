@@ -33,9 +33,9 @@ from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ep
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
     CutOff,
     Denied,

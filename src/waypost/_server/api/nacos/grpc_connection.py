@@ -24,7 +24,7 @@ import ngh2
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
-from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
 log = logging.getLogger("waypost.api.nacos")

@@ -10,7 +10,7 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 from waypost.model._limits import BODY_BYTES_MAX, ITEMS_MAX
 

@@ -31,10 +31,10 @@ from waypost._server.interop.nacos.instances import (
 )
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.auth.principals import require
-from waypost._server.registry.chunking import batches, cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import batches, cooperatively
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import NACOS_NAME_KEY, NO_PORT, InstanceKey, Record, ServiceName, SessionId
 from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN

@@ -14,10 +14,10 @@ from waypost._server.api.nacos.grpc_connection import Stages
 from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.api.nacos.subscriptions import Pusher
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.chunking import cooperatively
 from waypost._server.transport.tls_listener import (
     BACKLOG,
     HandshakeQueue,

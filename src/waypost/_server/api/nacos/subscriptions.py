@@ -18,9 +18,9 @@ from waypost._server.api.nacos.payloads import ConfigId, payload_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Overloaded
 
 REPEAT_NS: Final = 3_000_000_000

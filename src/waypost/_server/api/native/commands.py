@@ -23,11 +23,11 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, validate_checks
 from waypost._server.api.native.session import ConnectionSession
+from waypost._server.features.checks.checks import validate_check_command
+from waypost._server.features.overrides import validate_override
+from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
-from waypost._server.registry.operations.overrides import validate_override
-from waypost._server.registry.operations.routing import validate_split
 from waypost._server.registry.writes.validation import validate_sizes
 from waypost.errors import Invalid
 from waypost.model import validate_instance, validate_instance_id, validate_service, validate_why

@@ -20,13 +20,13 @@ from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, en
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.catalog.permissions import OperationDenied
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
 from waypost.errors import (
     Denied,

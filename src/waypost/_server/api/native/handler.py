@@ -35,17 +35,17 @@ from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import may_request
+from waypost._server.features.checks.agent_sessions import RUN_AGENT
+from waypost._server.features.traffic.reports import validate_report
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
-from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.agents import RUN_AGENT
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import Priority, scheduler
-from waypost._server.registry.traffic.reports import validate_report
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.validation import validate_sizes
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport import peer_frames
 from waypost.errors import (
     Denied,

@@ -9,9 +9,9 @@ from waypost._protocol import wire
 from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.health_checks import SEVERITIES, CheckState
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Rejected
 from waypost.model import validate_service
 

@@ -17,11 +17,11 @@ from typing import Any, Final, NoReturn
 
 from waypost._protocol.wire import AgentQuery
 from waypost._server.api.native.connection import NativeConnection
-from waypost._server.registry.chunking import pause
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import Priority
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.port import NativePort
 from waypost.errors import Unavailable
 

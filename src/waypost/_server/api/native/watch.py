@@ -14,11 +14,11 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.diagnostics.consumers import Consumer
+from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
-from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
 

@@ -18,8 +18,8 @@ from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.model import HEALTHS, HealthFilter, Query, validate_query, validate_service
 
 PATH: Final = "/prometheus/sd"

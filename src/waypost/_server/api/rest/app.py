@@ -29,11 +29,11 @@ from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVICES_PATH
 from waypost._server.api.rest.streams import EventStreams
-from waypost._server.registry.chunking import is_large
-from waypost._server.registry.operations.reachability import BackgroundTests
+from waypost._server.features.checks.reachability import BackgroundTests
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import is_large
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import PLAIN_QUERY, Revision
 

@@ -30,7 +30,7 @@ from waypost._protocol.json_views import InstanceView
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
 from waypost._server.catalog.instances import ASSIGNED_MAX
-from waypost._server.registry.chunking import Steps
+from waypost._server.runtime.chunking import Steps
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import (
     TTL_MS_DEFAULT,

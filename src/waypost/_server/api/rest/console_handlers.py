@@ -26,11 +26,11 @@ from waypost._server.api.rest.bodies import Done, Pairs
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
 from waypost._server.catalog.rows import pack, unpack
+from waypost._server.features.diagnostics.failures import failures_of
+from waypost._server.features.diagnostics.history import NOW_MS
+from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
-from waypost._server.registry.chunking import cooperatively, json_array, select_in_slices
-from waypost._server.registry.diagnostics.failures import failures_of
-from waypost._server.registry.diagnostics.history import NOW_MS
-from waypost._server.registry.diagnostics.ranking import ORDERS
+from waypost._server.runtime.chunking import cooperatively, json_array, select_in_slices
 from waypost.errors import Invalid, Rejected
 from waypost.model import Query, Revision, validate_service
 from waypost.model._limits import WEIGHT_MAX

@@ -48,11 +48,11 @@ from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively, in_slices, is_large, json_array, pause
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
+from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
 from waypost.model import (
     HEALTHS,

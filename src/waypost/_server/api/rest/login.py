@@ -21,8 +21,8 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header
 from waypost._server.api.rest.bodies import Done, decode
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import error_response
+from waypost._server.features.access.logins import SESSION_S, Login, Logins
 from waypost._server.registry.auth.principals import PRINCIPAL, UNKNOWN_TOKEN, Principal
-from waypost._server.registry.operations.logins import SESSION_S, Login, Logins
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Rejected, Unauthenticated, WaypostError
 

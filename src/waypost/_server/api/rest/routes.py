@@ -39,14 +39,14 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
 from waypost._server.catalog.instances import ASSIGNED_MAX
-from waypost._server.registry.diagnostics.overview import (
+from waypost._server.features.diagnostics.overview import (
     ClusterReport,
     ConsensusReport,
     Graph,
     SampledCalls,
 )
-from waypost._server.registry.diagnostics.ranking import ORDERS
-from waypost._server.registry.diagnostics.releases import Releases
+from waypost._server.features.diagnostics.ranking import ORDERS
+from waypost._server.features.diagnostics.releases import Releases
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"

@@ -21,8 +21,8 @@ from waypost._protocol.wire import Changes
 from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.rest.bodies import ChangeEvent
-from waypost._server.registry.chunking import joined
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
+from waypost._server.runtime.chunking import joined
 from waypost.errors import Overloaded
 from waypost.model import Change, Record, Revision
 

@@ -24,8 +24,8 @@ import msgspec
 
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.routing import RoutingRule
-from waypost._server.registry.chunking import Steps
 from waypost._server.registry.reads.split_weights import fractions_of
+from waypost._server.runtime.chunking import Steps
 from waypost.model import Record, is_pickable, is_resolvable
 
 HEALTHY: Final = 1

@@ -37,8 +37,8 @@ from waypost._server.api.xds.endpoints import (
 )
 from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
 from waypost._server.interop import protobuf
-from waypost._server.registry.chunking import Steps, at_once, in_slices, is_large
 from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
 from waypost.model import Record, Revision, ServiceName
 
 Kind = str

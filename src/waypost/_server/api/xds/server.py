@@ -34,10 +34,10 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
-from waypost._server.registry.chunking import cooperatively, joined, pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import Priority
+from waypost._server.runtime.chunking import cooperatively, joined, pause
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
 from waypost.model._limits import XDS_REQUEST_BYTES_MAX

@@ -21,8 +21,8 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.reads.watches import ALL, ChangeBatch
-from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
 

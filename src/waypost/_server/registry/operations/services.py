@@ -42,6 +42,20 @@ from waypost._protocol.wire import (
 )
 from waypost._server.catalog.instances import ASSIGNED_MAX
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.logins import Logins
+from waypost._server.features.access.workload_logins import WorkloadLogins
+from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.checks.checks import CheckOperations
+from waypost._server.features.checks.reachability import Reachability
+from waypost._server.features.diagnostics.node_metrics import metrics_of, metrics_of_services
+from waypost._server.features.diagnostics.node_reports import missing_services
+from waypost._server.features.diagnostics.overview import Diagnostics
+from waypost._server.features.keys import KeyOperations
+from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.traffic.rollouts import RolloutOperations
+from waypost._server.features.traffic.routing import RoutingOperations
+from waypost._server.features.traffic.views import traffic_metrics
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
@@ -51,36 +65,22 @@ from waypost._server.registry.auth.principals import (
     require,
     require_request,
 )
-from waypost._server.registry.chunking import cooperatively, pause
-from waypost._server.registry.diagnostics.node_metrics import metrics_of, metrics_of_services
-from waypost._server.registry.diagnostics.node_reports import missing_services
-from waypost._server.registry.diagnostics.overview import Diagnostics
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.agents import AgentOperations
-from waypost._server.registry.operations.checks import CheckOperations
-from waypost._server.registry.operations.identities import IdentityOperations
 from waypost._server.registry.operations.incarnations import (
     validate_incarnation,
     with_new_incarnation,
 )
-from waypost._server.registry.operations.keys import KeyOperations
-from waypost._server.registry.operations.logins import Logins
-from waypost._server.registry.operations.overrides import OverrideOperations
-from waypost._server.registry.operations.reachability import Reachability
-from waypost._server.registry.operations.rollouts import RolloutOperations
-from waypost._server.registry.operations.routing import RoutingOperations
-from waypost._server.registry.operations.workload_logins import WorkloadLogins
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
-from waypost._server.registry.traffic.views import traffic_metrics
 from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.validation import validate_sizes
+from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from waypost._server.registry.timers import Timer, Timers
+from waypost._server.runtime.timers import Timer, Timers
 from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.server")

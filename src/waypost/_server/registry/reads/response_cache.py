@@ -20,7 +20,9 @@ from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.registry.chunking import (
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.shared import SharedResponses, Version
+from waypost._server.runtime.chunking import (
     Steps,
     at_once,
     batches,
@@ -29,8 +31,6 @@ from waypost._server.registry.chunking import (
     is_large,
     select_in_slices,
 )
-from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 
 

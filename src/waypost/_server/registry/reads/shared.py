@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from waypost._server.registry.scheduler import Wakeup, scheduler
+from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost.model import Revision
 
 BYTES_MAX: Final = 64 << 20

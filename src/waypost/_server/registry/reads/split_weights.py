@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from waypost._protocol.routing import RoutingRule
-from waypost._server.registry.chunking import Steps
+from waypost._server.runtime.chunking import Steps
 
 HEAVIEST: Final = 255
 """The integer weight of the instance that receives the most calls.

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.chunking import Steps, at_once
+from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Change, ServiceName
 
 ALL: Final = ""

@@ -23,7 +23,7 @@ from waypost._protocol.wire import EXPIRED_MS
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively
 from waypost.model import (
     Change,
     InstanceId,

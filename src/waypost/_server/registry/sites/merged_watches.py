@@ -16,8 +16,8 @@ from typing import Final
 
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
-from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.sites.lookup import Lookups
+from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName
 
 RETRY_S: Final = 0.05

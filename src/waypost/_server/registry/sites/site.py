@@ -22,7 +22,7 @@ from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
 

@@ -10,10 +10,10 @@ from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.watches import ChangeBatch
-from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.scheduler import scheduler
 from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)

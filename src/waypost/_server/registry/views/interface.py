@@ -15,12 +15,12 @@ from typing import Final, NamedTuple, Protocol
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.wire import Resolve, Services, ServiceSummary
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watches import Reader, Watcher, WatchOptions
 from waypost._server.registry.writes.admission import Kind
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
 

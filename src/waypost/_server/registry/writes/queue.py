@@ -17,12 +17,12 @@ from waypost._protocol.commands import Origin, commands_of, version_needed
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import speedups
 from waypost._server.registry.engine import OrderedLog
-from waypost._server.registry.timers import Timers
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
+from waypost._server.runtime.timers import Timers
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, Rejected, TimedOut, Unavailable, WaypostError

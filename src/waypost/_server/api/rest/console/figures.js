@@ -8,7 +8,7 @@ export const rateText = (rate) => (rate >= 1000 ? `${short(rate / 1000)}k` : sho
 export const percentText = (share) => (share > 0 && share < 0.0001 ? "<0.01%" : `${short(share * 100)}%`);
 export const latencyText = (ms) => (ms >= 1000 ? `${short(ms / 1000)} s` : `${short(ms)} ms`);
 
-// A tone is "bad", "warn" or "". The rules match registry/diagnostics/ranking.py.
+// A tone is "bad", "warn" or "". The rules match features/diagnostics/ranking.py.
 const [SHARE_HIGH, SHARE_SEVERE, OVERDUE_MS] = [0.01, 0.05, 5000];
 export const errorTone = ({ error_rate }) => (error_rate >= SHARE_SEVERE ? "bad" : error_rate >= SHARE_HIGH ? "warn" : "");
 

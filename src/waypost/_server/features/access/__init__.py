@@ -1,0 +1,1 @@
+"""Identities, logins and the issuers of workload tokens."""

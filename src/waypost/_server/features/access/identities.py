@@ -1,0 +1,266 @@
+"""Admin operations on identities, grants and the registry's security mode.
+
+While an open registry has no admin, any client may call these operations. This is how the first
+admin is created.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from waypost._protocol.commands import (
+    AddCredential,
+    Command,
+    DropTrustRule,
+    FinishRotation,
+    PutIdentity,
+    PutInvite,
+    PutTrustRule,
+    Reopen,
+    RevokeIdentity,
+    Secure,
+    SetAccess,
+)
+from waypost._protocol.identities import (
+    IMPLIED,
+    WITHOUT_TOKEN,
+    Grants,
+    Identity,
+    validate_grants,
+    validate_identity_name,
+)
+from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
+from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
+from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
+from waypost._server.registry.node import Node
+from waypost._server.registry.peer_interfaces import PeerSecurity
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Denied, Invalid, Rejected
+
+INVITE_MS: Final = 3_600_000
+"""The lifetime of an invite.
+
+One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
+"""
+
+
+class IdentityOperations:
+    """The identity and security operations that a node exposes to its APIs."""
+
+    def __init__(self, node: Node, write: Write, issuers: TrustedIssuers) -> None:
+        self._node = node
+        self._write = write
+        self._issuers = issuers
+
+    async def handle(self, request: AccessRequest) -> AccessState:
+        """Run an identity or security operation, and return the resulting ``AccessState``."""
+        is_read = request.operation == "list"
+        self._require_admin(or_viewer=is_read)
+        node, principal = self._node, PRINCIPAL.get()
+        await node.barrier()
+        if principal is not None:
+            principal.refresh()
+        self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
+        outcome, sent_to, keys_failure = 0, list[str](), ""
+        match request.operation:
+            case "list":
+                pass
+            case "secure":
+                sent_to = await self._secure(request)
+            case "enforce":
+                await self._enforce(request)
+            case "open":
+                await self._step_back()
+            case "invite" | "rotate-secret" | "finish-rotation":
+                sent_to = await self._change_trust(request)
+            case "trust":
+                outcome, keys_failure = await self._trust(request.rule)
+            case "distrust":
+                await self._commit(DropTrustRule(request.name))
+            case "allow" | "rotate" | "revoke":
+                outcome = await self._commit(
+                    _command_of(request, has_operators=bool(node.fingerprint))
+                )
+        table = node.catalog.identities
+        known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
+        left_ms = node.tokens_left_ms()
+        views = [
+            self._view(each, left_ms.get(name, -1))
+            for name, each in sorted(known.items())
+            if request.name in ("", name)
+        ]
+        return AccessState(
+            table.is_enforced,
+            views,
+            0 if _ends_implied(request) else outcome,
+            node.fingerprint,
+            node.catalog.mode,
+            sent_to,
+            node.native_addresses or tuple(filter(None, [node.settings.address])),
+            [rule.as_added for _, rule in sorted(table.rules.items())],
+            keys_failure,
+        )
+
+    def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
+        """Return the audit log lines of the last ``ago_ms`` milliseconds.
+
+        If ``of_this_node`` is true, return the lines of this node's access log instead.
+        """
+        self._require_admin(or_viewer=True)
+        trail = self._node.audit_trail
+        if trail is None:
+            raise Rejected(
+                f"Node {self._node.name} has no audit log because it has no data directory. Use "
+                "another node."
+            )
+        since = time_text(max(0, self._node.wall_ms() - ago_ms))
+        return trail.access_log(since) if of_this_node else trail.lines(since)
+
+    async def _trust(self, rule: TrustRule | None) -> tuple[int, str]:
+        """Add a rule even if its keys cannot be loaded, because the issuer may start later."""
+        if rule is None:
+            raise Invalid("The request has no trust rule. Set the field 'rule'.", field="rule")
+        validate_trust_rule(rule)
+        if self._node.catalog.mode == "open" or not self._node.fingerprint:
+            raise Rejected("Trust rules need a secured registry. Run 'waypost secure' first.")
+        # Otherwise, an admin could make the nodes send any file, such as the secret, to any host.
+        if rule.token_file:
+            _require_operator("make the nodes send a file to an issuer")
+        return await self._commit(PutTrustRule(rule)), await self._issuers.load(rule)
+
+    # Changing the security mode
+
+    async def _secure(self, request: AccessRequest) -> list[str]:
+        security = self._security()
+        if not request.anyway:
+            _refuse_lockout(await security.unsecured_clients("without TLS"))
+        return await security.secure(may_send=request.sends_secret)
+
+    async def _enforce(self, request: AccessRequest) -> None:
+        node = self._node
+        if node.peers is not None and not node.catalog.identities.is_enforced:
+            if node.catalog.mode == "mixed" and not request.anyway:
+                _refuse_lockout(await node.peers.security.unsecured_clients(""))
+            if not node.fingerprint or node.catalog.trust.is_reopened:
+                raise Rejected(
+                    "The nodes of this registry do not authenticate each other yet. Run 'waypost "
+                    "secure' first."
+                )
+        if not request.anyway and node.engine.status.engine == "etcd":
+            await node.engine.require_private_log()
+        await self._commit(SetAccess(True, has_operators=bool(node.fingerprint)))
+
+    async def _step_back(self) -> None:
+        node = self._node
+        if not node.fingerprint:
+            await self._commit(SetAccess(False))
+            return
+        _require_operator("lower the security mode")
+        if node.catalog.mode == "enforced":
+            await self._commit(SetAccess(False), Secure(node.fingerprint))
+        else:
+            await self._commit(Reopen())
+
+    # The cluster secret
+
+    async def _change_trust(self, request: AccessRequest) -> list[str]:
+        security = self._security()
+        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
+            raise Rejected(
+                "This registry does not use a cluster secret. Run 'waypost secure' first."
+            )
+        # In open mode, any client can make itself an admin, so admin rights are not sufficient
+        # here.
+        if self._node.catalog.mode == "open":
+            _require_operator("share the secret of an open registry")
+        if request.operation == "rotate-secret":
+            return await security.rotate(request.secret, request.without, request.learners)
+        if request.operation == "invite":
+            await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
+        else:
+            await self._commit(FinishRotation())
+        return []
+
+    def _security(self) -> PeerSecurity:
+        if self._node.peers is None:
+            raise Rejected(
+                "This node has no data directory, so it cannot store or share a secret. Start it "
+                "with --data-dir or --secret-file."
+            )
+        return self._node.peers.security
+
+    async def _commit(self, *commands: Command) -> int:
+        done = await self._write(list(commands))
+        return max(map(unwrap, done.outcomes))
+
+    def _require_admin(self, *, or_viewer: bool) -> None:
+        principal, catalog = PRINCIPAL.get(), self._node.catalog
+        grants = Grants() if principal is None else principal.identity.grants
+        if grants.admin or (or_viewer and grants.viewer):
+            return
+        if catalog.identities.has_admin or catalog.mode != "open":
+            raise Denied(
+                "Only an admin may change identities, and only an admin or a viewer may see them "
+                "and the audit log. Use an admin token, --secret-file FILE, or --data-dir DIR on "
+                "a node's machine."
+            )
+
+    def _view(self, identity: Identity, left_ms: int) -> IdentityView:
+        instances = self._node.catalog.owners.total_of(identity.name).instances
+        return IdentityView(
+            identity.name, identity.grants, len(identity.credentials), left_ms, instances
+        )
+
+
+def _require_operator(what: str) -> None:
+    if not isinstance(PRINCIPAL.get(), OperatorPrincipal):
+        raise Denied(
+            f"A token is not sufficient to {what}. Use --secret-file FILE, or --data-dir DIR on a "
+            "node's machine."
+        )
+
+
+def _refuse_lockout(clients: list[str]) -> None:
+    if clients:
+        raise Rejected(
+            f"This change would lock out clients: {'; '.join(clients)}. Give them connection "
+            "strings first, or pass --anyway."
+        )
+
+
+def _ends_implied(request: AccessRequest) -> bool:
+    """Return True if the request revokes a built-in identity.
+
+    Deleting a built-in identity would restore its default grants. It is therefore revoked by
+    replacing its grants with an empty set.
+    """
+    return request.operation == "revoke" and request.name in IMPLIED
+
+
+def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
+    """Validate an allow, rotate or revoke request and convert it to a command."""
+    if request.operation != "revoke" or not rule_name_of(request.name):
+        validate_identity_name(request.name)
+    if _ends_implied(request):
+        return PutIdentity(request.name, Grants(), b"", replaces=True)
+    if request.operation == "revoke":
+        return RevokeIdentity(request.name, has_operators)
+    if len(request.sha256) not in (0, 32) or (request.name in WITHOUT_TOKEN and request.sha256):
+        raise Invalid(
+            f"The sha256 field has {len(request.sha256)} bytes. Send the SHA-256 hash of the "
+            f"token, or leave the field empty for {' and '.join(map(repr, WITHOUT_TOKEN))}.",
+            field="sha256",
+        )
+    if request.ms < 0:
+        raise Invalid("The token lifetime must not be negative.", field="ms")
+    if request.operation == "rotate":
+        if not request.sha256:
+            raise Invalid("A rotation requires the SHA-256 hash of the new token.", field="sha256")
+        return AddCredential(request.name, request.sha256, request.ms)
+    if request.name in WITHOUT_TOKEN and request.grants.admin:
+        raise Invalid("An identity without a token cannot be an admin.", field="admin")
+    return PutIdentity(
+        request.name, validate_grants(request.grants), request.sha256, request.ms, request.replaces
+    )

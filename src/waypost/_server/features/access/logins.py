@@ -1,0 +1,101 @@
+"""Begin, verify and end the sessions of the console.
+
+A session is a text that names an identity and an expiry time. It is signed with the cluster secret
+and the hash of the token that logged in, so every node can verify it, and it ends with that token.
+A login writes nothing, because operators need the console most when the cluster has no quorum. Only
+logouts are replicated.
+"""
+
+import hmac
+import re
+import secrets
+from itertools import product
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.commands import LogOut
+from waypost._protocol.identities import AuthMode
+from waypost._protocol.versions import V3
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.node import Node
+from waypost._server.registry.writes.errors import unwrap
+from waypost.model import Revision
+
+SESSION_S: Final = 12 * 3600
+"""The lifetime of a session, which covers a working day."""
+_FORM: Final = re.compile(
+    r"(([\w.-]{1,64})\.([0-9]{1,15})\.([0-9]{1,19}))\.([0-9a-f]{64})", re.ASCII
+)
+
+
+class Login(msgspec.Struct, frozen=True, gc=False):
+    """A valid session."""
+
+    name: str
+    token_hash: bytes
+    ends_ms: int
+    nonce: int
+
+
+class Logins:
+    """The console sessions that a node accepts."""
+
+    def __init__(self, node: Node, write: Write) -> None:
+        self._node = node
+        self._write = write
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster whose nodes accept the sessions."""
+        return self._node.cluster
+
+    @property
+    def mode(self) -> AuthMode:
+        """The authentication mode. An open registry has no login."""
+        return self._node.catalog.mode
+
+    @property
+    def https_port(self) -> int:
+        """The port on which other machines can log in, or 0 if there is none."""
+        return self._node.ports.get("https", 0)
+
+    @property
+    def are_supported(self) -> bool:
+        """True if the cluster version can record logouts."""
+        return self._node.catalog.version >= V3
+
+    def begin(self, name: str, token_hash: bytes) -> str:
+        """Return the text of a new session for a token of the identity ``name``."""
+        payload = f"{name}.{self._node.wall_ms() + SESSION_S * 1000}.{secrets.randbits(63)}"
+        return f"{payload}.{_signature(self._node.operator_keys[0], token_hash, payload)}"
+
+    def find(self, text: str) -> Login | None:
+        """Return the session that a text stands for, or None if it is forged or has ended."""
+        match = _FORM.fullmatch(text)
+        if match is None:
+            return None
+        node, table = self._node, self._node.catalog.identities
+        payload, name, ends_ms, nonce = match[1], match[2], int(match[3]), int(match[4])
+        identity = table.by_name.get(name)
+        if (
+            identity is None
+            or ends_ms <= node.wall_ms()
+            or table.is_logged_out(name, (ends_ms, nonce))
+        ):
+            return None
+        for key, credential in product(node.operator_keys, identity.credentials):
+            if hmac.compare_digest(match[5], _signature(key, credential.sha256, payload)):
+                return Login(name, credential.sha256, ends_ms, nonce)
+        return None
+
+    async def end(self, login: Login) -> Revision:
+        """End a session on every node."""
+        done = await self._write([LogOut(login.name, login.ends_ms, login.nonce)])
+        unwrap(done.outcomes[0])
+        return done.revision
+
+
+def _signature(key: bytes, token_hash: bytes, payload: str) -> str:
+    # The token hash alone is not a sufficient key, because backups contain it.
+    return hmac.digest(key + token_hash, f"console session {payload}".encode(), "sha256").hex()

@@ -1,0 +1,59 @@
+"""Delay opening a node's listeners until the registry requires authentication.
+
+If a new registry has a secret or a public address, the first log entry enables authentication. An
+unauthenticated client therefore never has a chance to make itself an admin.
+
+If the registry already exists and does not require authentication, the node fails to start. One
+node's options must not change the behavior of the other nodes.
+"""
+
+import asyncio
+import logging
+from typing import Final
+
+from waypost._protocol.commands import SetAccess
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.node import Node
+from waypost.errors import Invalid, Unavailable
+
+log = logging.getLogger("waypost.server")
+
+_AGAIN_S: Final = 0.02
+"""How often to check whether the registry is secured. A longer interval would delay startup."""
+_OPEN: Final = (
+    "This registry is open, so any client that can reach it may read and change everything. Run "
+    "'waypost secure' first, or start this node with --insecure if you trust the whole network."
+)
+
+
+async def wait_until_secured(node: Node, write: Write, *, may_be_open: bool) -> None:
+    """Wait until the registry requires authentication.
+
+    The node that created a secured registry waits regardless of its options. If ``may_be_open`` is
+    set, it also accepts a registry that an operator has opened since.
+
+    Raises:
+        Invalid: The registry already exists and does not require authentication.
+    """
+
+    def is_acceptable() -> bool:
+        return node.catalog.mode != "open" or (may_be_open and node.catalog.trust.is_reopened)
+
+    complaint = ""
+    while node.startup.waits_until_secured:
+        identities = node.catalog.identities
+        if is_acceptable():
+            node.mark_secured()
+            return
+        try:
+            if node.startup.bootstraps_secured and not identities.revision:
+                await write([SetAccess(True, is_first=True)])
+            else:
+                await node.barrier()
+                if not is_acceptable():
+                    raise Invalid(_OPEN, field="access")
+        except Unavailable as error:
+            if error.message != complaint:
+                complaint = error.message
+                log.warning("Waiting for the registry to be secured: %s", complaint)
+        await asyncio.sleep(_AGAIN_S)

@@ -1,0 +1,141 @@
+"""Find the trust rule that accepts a JWT, and keep the keys of the rules' issuers loaded.
+
+Every node loads the keys in the background, so that it reports a broken issuer before a login
+fails, and has recent keys when an outage of the issuer begins.
+"""
+
+import asyncio
+from collections import Counter
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, match_subject
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import pause
+from waypost.errors import Overloaded, Unauthenticated, Unavailable
+
+if TYPE_CHECKING:
+    from waypost._server.features.access.issuers import Issuer
+
+FAILURES_PER_SECOND: Final = 20
+"""The number of invalid JWTs per second that a node checks for one sender.
+
+A check takes up to a millisecond per key, so one sender can use only a little of the node's time.
+"""
+_SECOND_NS: Final = 1_000_000_000
+
+_Source = tuple[str, str, str, str]
+
+
+def _source_of(rule: TrustRule) -> _Source:
+    """Return the fields that select a rule's keys. Rules with the same source share an issuer."""
+    return rule.issuer, rule.jwks_file, rule.ca_file, rule.token_file
+
+
+class TrustedIssuers:
+    """The issuers of a node's trust rules."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._issuers: dict[_Source, Issuer] = {}
+        self._import: asyncio.Future[object] | None = None
+        self._failures: Counter[str] = Counter()
+        """The number of each sender's JWTs in the current second that have not proved valid."""
+        self._ticked_ns = node.clock()
+        node.on_tick.append(self._tick)
+        node.problems.add(self._problems, is_private=True)
+
+    async def verify(self, text: str, sender: str) -> tuple[TrustRule, str, str]:
+        """Return the first rule, by name, that accepts a JWT, with the subject and its ``{name}``.
+
+        Raises:
+            Unauthenticated: No rule accepts the JWT.
+            Unavailable: The issuer's keys cannot be loaded.
+            Overloaded: ``sender`` has sent too many invalid JWTs.
+        """
+        rules = sorted(self._node.catalog.identities.rules.items())
+        refusal: Unauthenticated | Unavailable = Unauthenticated(
+            "No trust rule matches the issuer and the subject of the JWT. Ask an admin to check "
+            "'waypost trust list'."
+        )
+        if not rules or len(text) > JWT_CHARS_MAX:
+            raise refusal
+        await asyncio.shield(self._begin_import())
+        from waypost._server.features.access.issuers import unverified_claims
+
+        await pause()
+        failures = self._failures
+        if failures[sender] >= FAILURES_PER_SECOND:
+            raise Overloaded(
+                f"Too many logins from {sender} have failed. Fix or stop the clients that send "
+                "invalid JWTs, and try again.",
+                retry_after=1.0,
+            )
+        failures[sender] += 1  # Count it now, because more JWTs arrive while it waits for keys.
+        claims = unverified_claims(text)
+        subject = claims.get("sub")
+        for _, rule in rules:
+            if claims.get("iss") != rule.issuer or not isinstance(subject, str):
+                continue
+            if (name := match_subject(rule, subject)) is None:
+                continue
+            try:
+                await self._issuer_of(rule).verify(text, rule.audience)
+            except (Unauthenticated, Unavailable) as error:
+                refusal = error  # Two clusters can use the same issuer name with different keys.
+            else:
+                failures[sender] -= 1
+                return rule, subject, name
+        raise refusal
+
+    async def load(self, rule: TrustRule) -> str:
+        """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""
+        await asyncio.shield(self._begin_import())
+        from waypost._server.features.access.issuers import STUCK_S
+
+        issuer = self._issuer_of(rule)
+        await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)
+        return issuer.failure
+
+    def _begin_import(self) -> "asyncio.Future[object]":
+        """Import the libraries in a thread. They load slowly, and most nodes never need them."""
+        if self._import is None:
+            self._import = asyncio.get_running_loop().run_in_executor(
+                None, import_module, "waypost._server.features.access.issuers"
+            )
+        return self._import
+
+    def _issuer_of(self, rule: TrustRule) -> "Issuer":
+        from waypost._server.features.access.issuers import Issuer
+
+        if (source := _source_of(rule)) not in self._issuers:
+            self._issuers[source] = Issuer(rule, self._node.clock)
+        return self._issuers[source]
+
+    def _tick(self) -> None:
+        if (now_ns := self._node.clock()) - self._ticked_ns < _SECOND_NS:
+            return
+        self._ticked_ns = now_ns
+        self._failures = Counter()
+        rules = self._node.catalog.identities.rules.values()
+        if rules and not self._begin_import().done():
+            return
+        self._issuers = {_source_of(rule): self._issuer_of(rule) for rule in rules}
+        # Start only one fetch per second, because the node's other work needs the same threads.
+        if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
+            min(due, key=lambda issuer: issuer.attempted_ns).fetch()
+
+    def _problems(self) -> list[NodeProblem]:
+        problems: list[NodeProblem] = []
+        for rule in () if self._node.is_cut_off else self._node.catalog.identities.rules.values():
+            issuer = self._issuers.get(_source_of(rule))
+            if issuer is not None and issuer.failure:
+                effect = "use cached keys for now" if issuer.has_keys else "fail"
+                message = (
+                    f"Cannot load the keys of the trust rule {rule.name!r} ({issuer.failure}), so "
+                    f"its logins {effect}. Repair the issuer or the rule's files on this node."
+                )
+                severity: Severity = "warning" if issuer.has_keys else "error"
+                problems.append(NodeProblem("LoginFailing", severity, message, rule.name))
+        return problems

@@ -1,0 +1,137 @@
+"""Exchange the JWT of a workload for a short-lived token.
+
+Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
+in one period receive the same token, which is derived from the cluster secret. Only the first of
+them writes to the log, so the stored state does not grow with the number of replicas or logins.
+A Consul client receives its own token instead, because it logs out when it stops.
+
+A node without a quorum cannot store a token, but no token expires there either. The node therefore
+returns the subject's latest shared token, so that workloads can still start and read.
+"""
+
+import hmac
+import secrets
+from typing import Final
+
+from waypost._protocol.commands import EndLogin, LogIn
+from waypost._protocol.credentials import SECRET_BYTES
+from waypost._protocol.identities import sha256_of, token_of
+from waypost._protocol.problems import NodeProblem
+from waypost._protocol.trust_rules import (
+    RENEWAL_GRACE_MS,
+    TrustRule,
+    grants_for,
+    rule_name_of,
+)
+from waypost._protocol.wire import LoginToken
+from waypost._server.catalog.identities import identity_shortage, login_shortage, token_shortage
+from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.node import Node
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.transport.allowed_addresses import network_of
+from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
+
+_PERIODS: Final = 3
+"""The number of periods in a lifetime. A token therefore lasts at least two thirds of it."""
+
+
+def current_workload() -> Principal | None:
+    """Return the current principal if its token comes from a login, and otherwise None."""
+    principal = PRINCIPAL.get()
+    return principal if principal is not None and rule_name_of(principal.identity.name) else None
+
+
+def _span_ms(rule: TrustRule) -> int:
+    """Return the time from the start of a period until its shared token expires."""
+    return rule.lifetime_ms // _PERIODS * _PERIODS
+
+
+class WorkloadLogins:
+    """The logins with a JWT that a node accepts."""
+
+    def __init__(self, node: Node, write: Write, write_as_node: Write) -> None:
+        self._node = node
+        self._write = write
+        self._write_as_node = write_as_node
+        self.issuers = TrustedIssuers(node)
+        node.problems.add(self._problems, is_private=True)
+
+    async def log_in(self, text: str, client: ClientInfo, *, is_shared: bool = True) -> LoginToken:
+        """Return a token with the grants of the first rule, by name, that accepts a JWT.
+
+        Raises:
+            Unauthenticated: No rule accepts the JWT, or the connection is not private.
+            Unavailable: The issuer's keys cannot be loaded, or the token cannot be stored.
+            Overloaded: The client has sent too many invalid JWTs.
+            Rejected: The identity or its rule has reached a limit.
+        """
+        if client.is_exposed:
+            raise Unauthenticated("A JWT is accepted from other machines only over TLS.")
+        if self._node.is_blank:
+            raise Unavailable("This node has not yet received the catalog. Try another node.")
+        # A renewal counts toward its identity, so a forger at the same address cannot block it.
+        known = client.principal
+        sender = known.identity.name if known and known.has_token else network_of(client.address)
+        rule, subject, name = await self.issuers.verify(text, sender)
+        node, identity = self._node, f"{name}@{rule.name}"
+        now_ms = node.writes.cluster_ms(node.clock())
+        if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity)):
+            token, until_ms = latest, now_ms + RENEWAL_GRACE_MS
+        elif is_shared:
+            token, until_ms = self._shared_token(rule, identity, now_ms)
+        else:
+            token, until_ms = token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
+        if sha256_of(token) not in node.catalog.identities.by_token_hash:
+            # No quota covers this write, so keep the refused attempts out of the log.
+            if why := login_shortage(node.catalog.identities, identity):
+                raise Rejected(why)
+            grants = grants_for(rule, name)
+            command = LogIn(
+                identity, subject, rule, grants, sha256_of(token), until_ms, client.address
+            )
+            unwrap((await self._write_as_node([command])).outcomes[0])
+        client.note("jwt-log-in", subject, by=identity)
+        return LoginToken(token, node.left_ms(until_ms), identity)
+
+    async def log_out(self) -> None:
+        """End the current principal's token, or raise ``Denied`` if it is not from a login."""
+        principal = current_workload()
+        if principal is None:
+            raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
+        name = principal.identity.name
+        if (rule := self._node.catalog.identities.rules.get(rule_name_of(name))) is not None:
+            shared, _ = self._shared_token(rule, name, principal.until_ms - _span_ms(rule))
+            if sha256_of(shared) == principal.sha256:
+                raise Denied("Other replicas share this token. Use 'waypost revoke' to end it.")
+        done = await self._write([EndLogin(name, principal.sha256)])
+        unwrap(done.outcomes[0])
+
+    def _problems(self) -> list[NodeProblem]:
+        table = self._node.catalog.identities
+        return [
+            NodeProblem("LoginFailing", "warning", why, f"limit of {rule}")
+            for rule in (() if self._node.is_cut_off else table.rules)
+            if (why := identity_shortage(table, rule) or token_shortage(table, rule))
+        ]
+
+    def _latest_token(self, rule: TrustRule, name: str) -> str:
+        """Return the newest shared token of an identity in the catalog, or "" if it has none."""
+        identity = self._node.catalog.identities.by_name.get(name)
+        for credential in reversed(identity.credentials if identity else ()):
+            token, _ = self._shared_token(rule, name, credential.until_ms - _span_ms(rule))
+            if sha256_of(token) == credential.sha256:
+                return token
+        return ""
+
+    def _shared_token(self, rule: TrustRule, identity: str, now_ms: int) -> tuple[str, int]:
+        """Return the token of the current period, and the cluster time at which it expires."""
+        keys, period_ms = self._node.operator_keys, rule.lifetime_ms // _PERIODS
+        if not keys:
+            raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
+        until_ms = now_ms // period_ms * period_ms + _span_ms(rule)
+        # The rule and its serial are part of the input, so a revoked token is never issued again.
+        message = f"workload token {identity} {until_ms} {rule!r}".encode()
+        return token_of(hmac.digest(keys[0], message, "sha256")), until_ms

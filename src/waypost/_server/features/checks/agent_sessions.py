@@ -1,0 +1,165 @@
+"""The registry's side of ``waypost agent``: sessions, and the results of the agents' checks.
+
+A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
+nothing to the log. When it expires, the machine's instances become critical and its lock sessions
+end, as for any other node check.
+"""
+
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, PutCheck, PutNode, ReportCheck
+from waypost._protocol.health_checks import (
+    ALIVE,
+    BY_AGENT,
+    Check,
+    CheckState,
+    NodeEntry,
+    NodeName,
+    agent_session,
+    cut_output,
+    validate_node,
+)
+from waypost._protocol.versions import V3
+from waypost._server.features.checks.checks import CheckOperations, Write
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.node import Node
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Rejected
+
+SESSION_TTL_MS: Final = 6_000
+"""The time without a report after which an agent's machine counts as dead.
+
+Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
+"""
+REMOVE_AFTER_MS: Final = 72 * 3_600_000
+"""How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
+RUN_AGENT: Final = "run the agent of"
+_ALIVE_OUTPUT: Final = "Agent alive and reachable"
+
+
+class ForwardingAgent(msgspec.Struct, frozen=True):
+    """The agent that forwards the HTTP requests on a connection."""
+
+    name: NodeName
+    address: str
+    principal: Principal | None
+    """The agent's own principal. Each request is authenticated by its own token."""
+
+    def require_grant(self) -> None:
+        """Raise ``Unauthenticated`` or ``Denied`` unless the agent's token is still sufficient."""
+        if self.principal is not None:
+            self.principal.refresh()
+            self.principal.require_request(wire.AGENT_TUNNEL, RUN_AGENT, self.name)
+
+
+class AgentOperations:
+    """The operations that a node performs for agents."""
+
+    def __init__(self, node: Node, checks: CheckOperations, write: Write, write_own: Write) -> None:
+        """``write`` commits as the current principal, and ``write_own`` as the registry."""
+        self._node = node
+        self._checks = checks
+        self._write = write
+        self._write_own = write_own
+
+    async def report(self, report: wire.AgentReport) -> wire.AgentState:
+        """Store an agent's results, renew its session, and return the entries of its machine."""
+        node = self._node
+        validate_node(NodeEntry(report.name, report.address))
+        if not report.digest:
+            # The agent forgets the registrations that the response omits, so do not lag behind.
+            await node.barrier()
+        if node.catalog.version < V3:
+            raise Rejected(
+                f"Agents need cluster version {V3}, but the cluster uses version "
+                f"{node.catalog.version}. Upgrade all nodes, then run 'waypost cluster upgrade'."
+            )
+        session = self._require_free_name(report)
+        is_alive = session is not None and session.status == "passing"
+        if not is_alive:  # A machine that returns must not show its old results as current.
+            await self._store_results(report)
+        entry = node.catalog.nodes.entries.get(report.name)
+        if session is None or entry is None or entry.address != report.address:
+            await self._open_session(report, entry or NodeEntry(report.name))
+        else:
+            await self._checks.report_check(
+                "", "", ALIVE, "passing", _ALIVE_OUTPUT, node=report.name
+            )
+        if is_alive:
+            await self._store_results(report)
+        entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
+        entries = await self._entries(report.name)
+        digest = blake2b(wire.encode(entries), digest_size=16).digest()
+        return wire.AgentState(
+            f"{node.cluster}:{entry.revision}", digest, None if digest == report.digest else entries
+        )
+
+    def _require_free_name(self, report: wire.AgentReport) -> CheckState | None:
+        """Return the agent's session, or None if it has none. Reject the name of a live agent."""
+        session = agent_session(self._node.catalog.checks.of_node(report.name))
+        if session is None or session.check.registered_from == report.address:
+            return session
+        if session.status == "passing" and session.check.registered_from:
+            raise Rejected(
+                f"The agent at {session.check.registered_from} already has the name "
+                f"{report.name!r}. Give each machine its own host name, or pass --name."
+            )
+        return None
+
+    async def _open_session(self, report: wire.AgentReport, entry: NodeEntry) -> None:
+        check = Check(
+            ALIVE,
+            "Serf Health Status",
+            ttl_ms=SESSION_TTL_MS,
+            deregister_after_ms=REMOVE_AFTER_MS,
+            registered_from=report.address,
+        )
+        done = await self._write(
+            [
+                PutNode(msgspec.structs.replace(entry, address=report.address, revision=0)),
+                PutCheck("", "", report.name, check, "passing", _ALIVE_OUTPUT),
+            ]
+        )
+        for outcome in done.outcomes:
+            unwrap(outcome)
+
+    async def _store_results(self, report: wire.AgentReport) -> None:
+        """Commit the results of the checks that run on this agent, and ignore all others.
+
+        The agent has no grant for the services, so the registry writes the results itself.
+        """
+        commands: list[Command] = [
+            msgspec.structs.replace(result, output=cut_output(result.output))
+            for result in report.results
+            if self._runs_on(report.name, result)
+        ]
+        if not commands:
+            return
+        principal = PRINCIPAL.get()
+        if principal is not None and principal.usage is not None:
+            # Count the commands toward the identity's write rate.
+            principal.usage.begin_write(len(commands), 0)
+            principal.usage.end_write(len(commands), 0)
+        await self._write_own(commands)
+
+    def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
+        catalog, key = self._node.catalog, (result.service, result.id)
+        state = catalog.checks.find(key, result.node, result.check_id)
+        is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
+        return is_here and state is not None and state.check.registered_from == BY_AGENT + name
+
+    async def _entries(self, name: NodeName) -> wire.AgentEntries:
+        catalog = self._node.catalog
+        keys, states = list(catalog.nodes.each_on(name)), list(catalog.checks.of_node(name))
+        async for key in cooperatively(keys):
+            states += catalog.checks.own(key)
+        return wire.AgentEntries(
+            [instance_id for _, instance_id in keys],
+            {each.check.id: each.check.ttl_ms * (each.check.kind == "ttl") for each in states},
+            [each for each in states if each.check.registered_from == BY_AGENT + name],
+        )

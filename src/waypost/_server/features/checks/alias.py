@@ -1,0 +1,25 @@
+"""Evaluate alias checks, which mirror the health of another instance.
+
+An alias check ignores the target's node checks if both instances are on the same node, because node
+checks already apply to every instance on that node.
+"""
+
+from waypost._protocol.health_checks import CheckState, CheckStatus, alias_target, worst
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.checks.probe_result import ProbeResult
+
+
+def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
+    """Return the result of an alias check, based on the health of its target instance."""
+    target, (service, instance_id) = state.check.target, alias_target(state.check)
+    record = (catalog.service(service) or {}).get(instance_id)
+    if record is None:
+        return ProbeResult("critical", f"Instance {target} is not registered.")
+    health, held = record.health, catalog.checks.instances.get((service, instance_id))
+    owner = (catalog.service(state.service) or {}).get(state.id)
+    if held is not None and owner is not None and owner.instance.node == record.instance.node:
+        health, _ = worst(held.declared, "", held.checks)
+    status: CheckStatus = "critical"
+    if health in ("passing", "warning") and not record.suspect:
+        status = "passing" if health == "passing" else "warning"
+    return ProbeResult(status, f"Instance {target} is {'suspect' if record.suspect else health}.")

@@ -1,0 +1,120 @@
+"""Even distribution of health checks across the live cluster members.
+
+The members do not coordinate. Each computes the same assignment by rendezvous hashing (Thaler and
+Ravishankar, "Using name-based mappings to increase hit rates", 1998), in which every member gets a
+score for each check and the highest score wins. If a member fails, only its checks move, and they
+spread evenly over the others. They move back when the member returns.
+
+Nodes may briefly disagree about which members are alive, so a check may be probed twice or skipped.
+This is harmless, because proposing the same result twice has no further effect.
+
+Some targets are only reachable from one machine. Most check definitions use ``localhost``, because
+a Consul agent probes the services on its own machine. Such a check runs on the registry node on
+that machine. While that node is down, another node probes the instance's address instead, which
+detects the loss of the whole machine. A refused connection is ignored in that case, because it
+shows that the machine is still up. If the machine has no registry node, the probe connects to the
+machine's address, because the loopback interface of a node would report on the wrong machine.
+"""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+from urllib.parse import urlsplit
+
+from msgspec import structs
+
+from waypost._protocol.health_checks import (
+    BY_AGENT,
+    DIALLED_KINDS,
+    Check,
+    CheckKey,
+    NodeName,
+    agent_session,
+)
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.ip import is_loopback, read_address
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.checks.probe import where
+from waypost._server.transport.allowed_addresses import ANYWHERE
+
+_MASK: Final = 2**64 - 1
+
+
+def seed_of(*names: str) -> int:
+    """Hash the names to a 64-bit number that is the same on every node."""
+    text = "\0".join(names).encode()
+    return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
+
+
+@lru_cache(maxsize=1_024)
+def _factor(member: str) -> int:
+    return seed_of("member", member) | 1
+
+
+def owner_of(seed: int, members: Sequence[str]) -> str:
+    """Return the member that runs the check with this seed, or "" if there are no members."""
+    # Score the members with multiplicative hashing (Dietzfelbinger et al., 1997). The high bits of
+    # the product depend on all bits of the seed, so checks are spread evenly across the members.
+    return max(members, key=lambda member: (seed * _factor(member) & _MASK, member), default="")
+
+
+def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
+    """Return the only node that can reach the check's target, or "" if any node can."""
+    if check.runs_on or not _is_on_loopback(check):
+        return check.runs_on
+    service, instance_id, node, _ = key
+    record = (catalog.service(service) or {}).get(instance_id)
+    return node if record is None else record.instance.node
+
+
+def has_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
+    """Return True if a check is still on the machine of the agent that registered it."""
+    service, instance_id, node, _ = key
+    name = check.registered_from.removeprefix(BY_AGENT)
+    is_there = node == name or (service, instance_id) in catalog.nodes.with_id(name, instance_id)
+    return is_there and agent_session(catalog.checks.of_node(name)) is not None
+
+
+def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
+    """Return a copy of a check with its loopback address replaced by the instance's host."""
+    service, instance_id, _, _ = key
+    record = (catalog.service(service) or {}).get(instance_id)
+    return check if record is None else at_host(check, record.instance.host)
+
+
+def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
+    """Return the host that the loopback address in a check stands for, or "" if none is known."""
+    if not _is_on_loopback(check):
+        return ""
+    if check.registered_from not in ("", ANYWHERE):
+        return check.registered_from
+    node = required_node(catalog, key, check)
+    entry = catalog.nodes.entries.get(node)
+    if entry is not None:
+        return entry.address
+    return node if read_address(node) else ""
+
+
+def at_host(check: Check, host: str) -> Check:
+    """Return a copy of a check that connects to the same port on another host."""
+    _, port, _ = where(check)
+    address = join_host_port(host, port)
+    if check.kind == "http":
+        url = urlsplit(check.target)
+        user, at, _ = url.netloc.rpartition("@")
+        return structs.replace(check, target=url._replace(netloc=f"{user}{at}{address}").geturl())
+    _, slash, service = check.target.partition("/")
+    return structs.replace(check, target=f"{address}{slash}{service}")
+
+
+def is_remote(check: Check) -> bool:
+    """Return True if the check's probes connect to the same target from every node."""
+    return check.kind in DIALLED_KINDS and not _is_on_loopback(check)
+
+
+def _is_on_loopback(check: Check) -> bool:
+    if check.kind not in DIALLED_KINDS:
+        return False
+    host, _, _ = where(check)
+    return is_loopback(host)

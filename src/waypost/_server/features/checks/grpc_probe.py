@@ -1,0 +1,148 @@
+"""The gRPC health check, which makes one call to ``grpc.health.v1.Health/Check``.
+
+A single unary call needs only a small part of HTTP/2 (RFC 9113), so this module does not use a gRPC
+library. This avoids an extra dependency and a channel per check. The request always has the same
+structure, and only the message is read from the response. HPACK is not decoded, so a response
+without a message is a failure regardless of its trailers.
+
+Sources: https://github.com/grpc/grpc/blob/master/doc/health-checking.md and PROTOCOL-HTTP2.md in
+the same directory.
+"""
+
+from typing import Final
+
+from waypost._protocol.health_checks import Check, CheckStatus
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.interop import protobuf
+
+ALPN: Final = "h2"
+FRAME_BYTES_MAX: Final = 64 * 1024
+"""The maximum size of a frame or message.
+
+The limit bounds memory use, and is well above HTTP/2's default maximum frame size of 16 KiB.
+"""
+FRAMES_MAX: Final = 64
+"""The maximum number of frames to read per probe.
+
+A normal response has only a few frames. The limit protects against a server that never stops
+sending frames.
+"""
+
+_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
+_END_STREAM, _END_HEADERS, _PADDED = 1, 4, 8
+_STREAM: Final = 1
+_SERVING: Final = 1
+_STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
+
+
+def request_of(check: Check) -> bytes:
+    """Encode the HTTP/2 preface, the settings and the health check call."""
+    authority, _, service = check.target.partition("/")
+    headers = b"".join(
+        (
+            b"\x83",  # :method POST
+            b"\x87" if check.tls else b"\x86",  # :scheme
+            b"\x04" + _text("/grpc.health.v1.Health/Check"),  # :path
+            b"\x01" + _text(authority),  # :authority
+            b"\x0f\x10" + _text("application/grpc"),  # content-type
+            b"\x00" + _text("te") + _text("trailers"),
+        )
+    )
+    name = service.encode()
+    message = protobuf.octets(1, name)
+    data = b"\x00" + len(message).to_bytes(4, "big") + message
+    no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
+    return b"".join(
+        (
+            _PREFACE,
+            _frame(_SETTINGS, 0, 0, no_push_no_table),
+            _frame(_HEADERS, _END_HEADERS, _STREAM, headers),
+            _frame(_DATA, _END_STREAM, _STREAM, data),
+        )
+    )
+
+
+class GrpcResponseReader:
+    __slots__ = ("_buffer", "_check", "_frames", "_message")
+
+    def __init__(self, check: Check) -> None:
+        self._check = check
+        self._buffer = b""
+        self._frames = 0
+        self._message = b""
+
+    def feed(self, data: bytes) -> ProbeResult | None:
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
+        self._buffer += data
+        if not self._frames and len(self._buffer) >= 9 and self._buffer[3] != _SETTINGS:
+            return self._failure("The response is not HTTP/2.")
+        while len(self._buffer) >= 9:
+            size = int.from_bytes(self._buffer[:3], "big")
+            if size > FRAME_BYTES_MAX or self._frames >= FRAMES_MAX:
+                return self._failure("The response has too many frames or an oversized frame.")
+            if len(self._buffer) < 9 + size:
+                return None
+            kind, flags = self._buffer[3], self._buffer[4]
+            stream = int.from_bytes(self._buffer[5:9], "big") & 0x7FFF_FFFF
+            payload = self._buffer[9 : 9 + size]
+            self._buffer = self._buffer[9 + size :]
+            self._frames += 1
+            found = self._take(kind, flags, stream, payload)
+            if found is not None:
+                return found
+        return None
+
+    def end(self) -> ProbeResult:
+        return self._failure("The connection was closed without a response.")
+
+    def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> ProbeResult | None:
+        if kind == _GOAWAY:
+            return self._failure(
+                f"The server sent GOAWAY with error {int.from_bytes(payload[4:8], 'big')}."
+            )
+        if stream != _STREAM:
+            return None
+        if kind == _RST_STREAM:
+            return self._failure(
+                f"The server sent RST_STREAM with error {int.from_bytes(payload[:4], 'big')}."
+            )
+        if kind == _DATA:
+            if flags & _PADDED and payload:
+                payload = payload[1 : len(payload) - payload[0]]
+            self._message += payload
+            if len(self._message) >= 5:
+                size = int.from_bytes(self._message[1:5], "big")
+                if self._message[0] or size > FRAME_BYTES_MAX:
+                    return self._failure("The response message is compressed or too long.")
+                if len(self._message) >= 5 + size:
+                    return self._read(self._message[5 : 5 + size])
+        if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
+            return self._failure(
+                "The server has no health service or does not recognize the service name."
+            )
+        return None
+
+    def _read(self, message: bytes) -> ProbeResult:
+        number = message[1] if len(message) >= 2 and message[0] == 0x08 else 0
+        status_name = _STATUS_NAMES.get(number, str(number))
+        status: CheckStatus = "passing" if number == _SERVING else "critical"
+        return ProbeResult(status, f"gRPC check {self._check.target}: {status_name}")
+
+    def _failure(self, why: str) -> ProbeResult:
+        return ProbeResult("critical", f"gRPC check {self._check.target}: {why}")
+
+
+def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    head = len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big")
+    return head + payload
+
+
+def _text(text: str) -> bytes:
+    """Encode an HPACK string literal without Huffman coding (RFC 7541, section 5.2)."""
+    raw = text.encode()
+    if len(raw) < 127:
+        return bytes((len(raw),)) + raw
+    # HPACK encodes a length of 127 or more as 0x7f followed by the remainder, which has the same
+    # format as a protobuf varint.
+    return b"\x7f" + protobuf.varint(len(raw) - 127) + raw

@@ -1,0 +1,245 @@
+"""The HTTP health check, which encodes the request and parses the response with httptools.
+
+A client library would retain connections and cookies, decompress bodies of any size, and add about
+a millisecond per request. A probe only needs the status code and the first 4 KiB of the body, which
+become the check's output. A redirect is returned as a follow-up check, so that ``probe`` also
+validates the new address.
+
+A response never uses more memory than ``HEAD_BYTES_MAX`` plus the truncated body.
+"""
+
+import re
+from base64 import b64encode
+from typing import Final
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
+
+import httptools
+from msgspec import structs
+
+from waypost._protocol.health_checks import (
+    PROBE_HEADER,
+    Check,
+    CheckStatus,
+    protocol_of,
+    validate_check,
+)
+from waypost._server.features.checks.agent_probe import judge
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost.errors import Invalid
+from waypost.model._limits import OUTPUT_BYTES_MAX
+
+HEAD_BYTES_MAX: Final = 16 * 1024
+"""The maximum size of the status line and headers. Common HTTP servers use similar limits."""
+PRELUDES_MAX: Final = 8
+"""The maximum number of informational (1xx) responses per request.
+
+Servers normally send at most two. The limit protects against a server that never stops sending
+them.
+"""
+_RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
+"""The maximum number of bytes to read from a response.
+
+The limit leaves room for the overhead of chunked encoding, but protects against a server that sends
+endless chunk extensions or trailers.
+"""
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+_SAME_METHOD: Final = (307, 308)
+_PUBLIC_HEADERS: Final = frozenset(
+    ("accept", "content-type", "user-agent", "mcp-method", "mcp-protocol-version", "a2a-version")
+)
+"""The headers of a check that are also sent to another origin after a redirect.
+
+Any other header may hold a credential, as ``X-Api-Key`` does.
+"""
+_IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
+_RESULT_EVENT: Final = re.compile(rb'^data:(?=.*"result").*\n\r?\n', re.MULTILINE)
+_PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
+
+
+def request_of(check: Check) -> bytes:
+    """Encode the HTTP request for a check."""
+    url = urlsplit(check.target)
+    path = quote(url.path or "/", _IN_URLS)
+    if url.query:
+        path += "?" + quote(url.query, _IN_URLS)
+    user, at, host = url.netloc.rpartition("@")
+    host = host if host.isascii() else host.encode("idna").decode()
+    headers = {
+        "host": host.removesuffix(":"),
+        "user-agent": "Waypost health check",
+        "accept": "*/*",
+    }
+    if at:  # Send the URL's credentials with Basic authentication (RFC 7617).
+        name, _, password = user.partition(":")
+        pair = unquote_to_bytes(name) + b":" + unquote_to_bytes(password)
+        headers["authorization"] = f"Basic {b64encode(pair).decode()}"
+    headers |= {name.lower(): value for name, value in check.headers.items()}
+    headers |= {"connection": "close", PROBE_HEADER: "1"}
+    body = check.body.encode()
+    if body or check.method in ("POST", "PUT", "PATCH"):
+        headers["content-length"] = str(len(body))
+    lines = [f"{check.method} {path} HTTP/1.1", *(f"{k}: {v}" for k, v in headers.items())]
+    return "\r\n".join([*lines, "", ""]).encode("ascii", "replace") + body
+
+
+def shown(check: Check) -> str:
+    """Format the check's method and URL for display, with any password masked."""
+    return f"HTTP {check.method} {_without_password(check.target)}"
+
+
+def _without_password(url: str) -> str:
+    return _PASSWORD.sub(r"\1:***", url)
+
+
+def status_of(code: int) -> CheckStatus:
+    """Map an HTTP status code to a check status. 429 (Too Many Requests) is only a warning."""
+    if 200 <= code < 300:
+        return "passing"
+    return "warning" if code == 429 else "critical"
+
+
+class HttpResponseReader:
+    """Parses an HTTP response into a probe result. httptools calls the ``on_*`` methods."""
+
+    def __init__(self, check: Check) -> None:
+        self._check = check
+        self._parser = httptools.HttpResponseParser(self)
+        # Parse leniently, because health endpoints often use handwritten HTTP code. This is safe,
+        # because strict parsing only protects proxies against request smuggling, and a probe is not
+        # a proxy.
+        self._parser.set_dangerous_leniencies(
+            lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
+        )
+        self._received = 0
+        self._preludes = 0
+        self._code = 0
+        """The status code of the final response, or 0 until its status line has been parsed."""
+        self._reason = self._body = b""
+        self._location = self._session = ""
+        self._has_head = self._is_complete = False
+
+    def feed(self, data: bytes) -> ProbeResult | None:
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
+        while data:
+            room = (_RESPONSE_BYTES_MAX if self._has_head else HEAD_BYTES_MAX) - self._received
+            part, data = data[:room], data[room:]
+            self._received += len(part)
+            try:
+                self._parser.feed_data(part)
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+                # If the status code was parsed, use it as the result, even though a header or the
+                # body is malformed.
+                return self._found() if self._code else self._failure("The response is not HTTP/1.")
+            if self._preludes > PRELUDES_MAX:
+                return self._failure(
+                    f"The server sent more than {PRELUDES_MAX} informational responses."
+                )
+            if self._has_head and self._has_enough_body():
+                return self._found()
+            if not self._has_head and self._received >= HEAD_BYTES_MAX:
+                return self._failure(
+                    f"The response headers are longer than {HEAD_BYTES_MAX // 1024} KiB."
+                )
+        return None
+
+    def end(self) -> ProbeResult:
+        """Return the result after the target has closed the connection."""
+        if not self._has_head:
+            return self._failure("The connection was closed without a response.")
+        return self._found()
+
+    def on_status(self, reason: bytes) -> None:
+        if self._is_in_final_head():
+            self._reason += reason
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if not self._is_in_final_head():
+            return
+        if name.lower() == b"location" and self._code in _REDIRECTS:
+            self._location = value.decode("utf-8", "replace").strip()
+        elif name.lower() == b"mcp-session-id":
+            self._session = value.decode("latin-1").strip()
+
+    def on_headers_complete(self) -> None:
+        if self._is_in_final_head():
+            self._has_head = True
+            self._is_complete = self._check.method == "HEAD"
+        elif not self._has_head:
+            self._preludes += 1
+
+    def on_body(self, part: bytes) -> None:
+        if self._has_head and not self._is_complete:
+            self._body += part[: OUTPUT_BYTES_MAX - len(self._body)]
+
+    def on_message_complete(self) -> None:
+        self._is_complete = self._has_head
+
+    def _is_in_final_head(self) -> bool:
+        """Return True if the parser is reading the headers of the final (non-1xx) response.
+
+        In that case, also record the status code.
+        """
+        if self._has_head or (code := self._parser.get_status_code()) < 200:
+            return False
+        self._code = code
+        return True
+
+    def _has_enough_body(self) -> bool:
+        if self._is_complete or len(self._body) >= OUTPUT_BYTES_MAX:
+            return True
+        # An MCP server may keep its event stream open after sending the result, so stop reading as
+        # soon as the result has arrived.
+        has_result = protocol_of(self._check) and _RESULT_EVENT.search(self._body)
+        return bool(has_result) or self._received >= _RESPONSE_BYTES_MAX
+
+    def _found(self) -> ProbeResult:
+        output = self._body.decode("utf-8", "replace")
+        text = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
+        if protocol_of(self._check) and not self._location:
+            return judge(self._check, self._code, output, self._session, text)
+        elsewhere = None
+        if self._location:
+            text += f" Location: {_without_password(self._location)[:500]}"
+            if self._check.follow_redirects:
+                elsewhere = _redirected(self._check, self._code, self._location)
+        return ProbeResult(status_of(self._code), f"{text} Output: {output}", elsewhere=elsewhere)
+
+    def _failure(self, why: str) -> ProbeResult:
+        return ProbeResult("critical", f"{shown(self._check)}: {why}")
+
+
+def _redirected(check: Check, code: int, location: str) -> Check | None:
+    """Return a check for the redirect's target URL (RFC 9110, 15.4), or None if it is invalid."""
+    try:
+        target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
+        before, after = urlsplit(check.target), urlsplit(target)
+        is_trusted, is_absolute = _is_same_server(before, after), bool(urlsplit(location).netloc)
+    except ValueError:
+        return None
+    headers = {
+        name: value
+        for name, value in check.headers.items()
+        if (is_trusted or name.lower() in _PUBLIC_HEADERS)
+        and not (is_absolute and name.lower() == "host")
+    }
+    # A custom body may hold credentials too, but an MCP or A2A probe cannot work without its body.
+    body = check.body if is_trusted or protocol_of(check) else ""
+    found = structs.replace(check, target=target, headers=headers, body=body)
+    if before.hostname != after.hostname:
+        found = structs.replace(found, tls_server_name="")
+    if code not in _SAME_METHOD and check.method != "HEAD":
+        found = structs.replace(found, method="GET", body="")
+    try:
+        validate_check(found)
+    except Invalid:
+        return None
+    return found
+
+
+def _is_same_server(before: SplitResult, after: SplitResult) -> bool:
+    """Return True if a redirect keeps the origin, or only upgrades it from HTTP to HTTPS."""
+    old, new = (
+        (url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (before, after)
+    )
+    is_upgrade = (old, new) == (("http", 80), ("https", 443))
+    return before.hostname == after.hostname and (old == new or is_upgrade)

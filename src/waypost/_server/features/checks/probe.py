@@ -1,0 +1,233 @@
+"""Run a single health check probe, following redirects and connecting only to allowed addresses.
+
+Every probe opens a new connection, because a healthy target must accept new connections. A probe
+uses a few KiB of memory, finishes within its timeout and then aborts its connection. A target that
+hangs or floods the connection therefore cannot delay the probes of other targets.
+"""
+
+import asyncio
+import contextlib
+import ssl
+from typing import Final, Protocol
+from urllib.parse import urlsplit
+
+import msgspec
+
+from waypost._protocol.health_checks import Check
+from waypost._protocol.host_port import split_host_port
+from waypost._protocol.os_errors import failure_reason
+from waypost._server.features.checks import grpc_probe, http_probe
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.script_probe import Scripts
+from waypost._server.transport.dialer import Dialer, NotDialled
+
+REDIRECTS_MAX: Final = 10
+"""The maximum number of redirects per probe, which prevents endless redirect loops.
+
+The value matches the limit of Go's HTTP client, which Consul uses.
+"""
+
+
+class ResponseReader(Protocol):
+    """Parses the bytes of a response into a probe result."""
+
+    def feed(self, data: bytes) -> ProbeResult | None:
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
+        ...
+
+    def end(self) -> ProbeResult:
+        """Return the result after the target has closed the connection."""
+        ...
+
+
+class _Responder(msgspec.Struct):
+    """The server that received the latest request of a probe."""
+
+    host: str = ""
+    address: str = ""
+
+
+class Probes:
+    """Runs probes with a shared dialer and shared TLS contexts."""
+
+    def __init__(self, dialer: Dialer, scripts: Scripts | None = None) -> None:
+        """Set up the prober. Script checks always fail if ``scripts`` is None."""
+        self._dialer = dialer
+        self._scripts = scripts
+        self._contexts = TlsContexts()
+
+    def is_this_machine(self, host: str) -> bool:
+        """Return True if a host refers to the machine that the probes run on."""
+        return self._dialer.names_this_machine(host)
+
+    async def probe(self, check: Check) -> ProbeResult:
+        """Probe a target once, within the check's timeout, which excludes name lookups."""
+        if check.kind == "script":
+            return await self._run(check)
+        timeout_s = check.probe_timeout_ms / 1000
+        try:
+            return await self._follow(check, timeout_s)
+        except TimeoutError:
+            # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
+            # matches that phrase.
+            output = f"{_head(check)}: timed out after {timeout_s:g} s."
+            return ProbeResult("critical", output, is_slow=True, is_unreachable=True)
+        except NotDialled as error:
+            output, is_busy = f"{_head(check)}: {error}", error.is_busy
+            return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
+        # ValueError is raised if the host name cannot be encoded with IDNA.
+        except (OSError, ValueError) as error:
+            is_refused = isinstance(error, ConnectionRefusedError)
+            output = f"{_head(check)}: {_describe_error(error)}"
+            return ProbeResult("critical", output, is_refused=is_refused, is_unreachable=True)
+
+    async def _run(self, check: Check) -> ProbeResult:
+        if self._scripts is None:
+            return ProbeResult(
+                "critical",
+                "Script checks are disabled on this node. Start it with 'waypost serve "
+                "--check-scripts'.",
+            )
+        return await self._scripts.run(check)
+
+    async def _follow(self, check: Check, left_s: float) -> ProbeResult:
+        """Probe the target and follow any redirects. All requests together may take ``left_s``."""
+        loop = asyncio.get_running_loop()
+        next_check, responder = check, _Responder()
+        for _ in range(REDIRECTS_MAX + 1):
+            await self._dialer.load_names(where(next_check)[0], check.registered_from)
+            ends_s = loop.time() + left_s
+            async with asyncio.timeout_at(ends_s):
+                found = await self._probe(next_check, responder)
+            left_s = ends_s - loop.time()
+            if found.elsewhere is None:
+                return found
+            next_check = found.elsewhere
+        return ProbeResult(
+            "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
+        )
+
+    async def _probe(self, check: Check, responder: _Responder) -> ProbeResult:
+        """Send one request. ``responder`` is the previous server, and is set to the new one."""
+        host, port, is_tls = where(check)
+        context = await self._contexts.of(check) if is_tls else None
+
+        async def talk(address: str) -> ProbeResult:
+            responder.host, responder.address = host, address
+            return await _exchange(check, address, port, check.tls_server_name or host, context)
+
+        # Resolve each name only once per probe. A second lookup could return another server, which
+        # would then receive the credentials that are meant for the first one.
+        return await self._dialer.dial(
+            responder.address if host == responder.host else host,
+            check.registered_from,
+            talk,
+            redirected_by=responder.address,
+        )
+
+
+class TlsContexts:
+    """A cache of TLS contexts for probes, created on first use."""
+
+    def __init__(self) -> None:
+        self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+
+    async def of(self, check: Check) -> ssl.SSLContext:
+        key = (check.tls_skip_verify, check.kind == "grpc")
+        context = self._contexts.get(key)
+        if context is None:
+            # Use a thread, because loading the system certificates takes tens of milliseconds.
+            made = await asyncio.to_thread(ssl.create_default_context)
+            context = self._contexts.setdefault(key, made)
+            if check.tls_skip_verify:
+                context.check_hostname = False
+                context.verify_mode = ssl.CERT_NONE
+            if check.kind == "grpc":
+                context.set_alpn_protocols([grpc_probe.ALPN])
+        return context
+
+
+class _ProbeConnection(asyncio.Protocol):
+    """Sends a request and feeds the response to a reader until the result is known."""
+
+    def __init__(self, request: bytes, reader: ResponseReader | None) -> None:
+        self._request = request
+        self._reader = reader
+        self.found: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._request:
+            transport.write(self._request)  # type: ignore[attr-defined]
+
+    def data_received(self, data: bytes) -> None:
+        if self._reader is not None and not self.found.done():
+            found = self._reader.feed(data)
+            if found is not None:
+                self.found.set_result(found)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.found.done():
+            return
+        if isinstance(exc, OSError):
+            self.found.set_exception(exc)
+        elif self._reader is not None:
+            self.found.set_result(self._reader.end())
+        else:
+            self.found.cancel()
+
+
+async def _exchange(
+    check: Check, address: str, port: int, server_name: str, context: ssl.SSLContext | None
+) -> ProbeResult:
+    request = b""
+    reader: ResponseReader | None = None
+    if check.kind == "http":
+        request, reader = http_probe.request_of(check), http_probe.HttpResponseReader(check)
+    elif check.kind == "grpc":
+        request, reader = grpc_probe.request_of(check), grpc_probe.GrpcResponseReader(check)
+    connection = _ProbeConnection(request, reader)
+    transport: asyncio.Transport | None = None
+    try:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: connection,
+            address,
+            port,
+            ssl=context,
+            server_hostname=server_name if context is not None else None,
+        )
+        if reader is None:
+            return ProbeResult("passing", f"TCP connect {check.target}: Success")
+        return await connection.found
+    finally:
+        if transport is not None:
+            transport.abort()
+        if connection.found.done():
+            with contextlib.suppress(BaseException):
+                connection.found.exception()
+
+
+def where(check: Check) -> tuple[str, int, bool]:
+    """Return the host and port of a check's target, and whether it uses TLS."""
+    if check.kind == "http":
+        url = urlsplit(check.target)
+        is_tls = url.scheme == "https"
+        return _dialled(url.hostname), url.port or (443 if is_tls else 80), is_tls
+    host, port = split_host_port(check.target.partition("/")[0])
+    return _dialled(host), port, check.tls
+
+
+def _dialled(host: str | None) -> str:
+    # Programs such as Nomad check the wildcard address that they listen on.
+    return "localhost" if not host or host in ("0.0.0.0", "::") else host
+
+
+def _head(check: Check) -> str:
+    if check.kind == "http":
+        return http_probe.shown(check)
+    return f"{'TCP connect' if check.kind == 'tcp' else 'gRPC check'} {check.target}"
+
+
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return failure_reason(error)
+    return str(error)[:500] or type(error).__name__

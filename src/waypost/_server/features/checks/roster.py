@@ -1,0 +1,136 @@
+"""Track all health checks on this node, with incremental updates from the catalog.
+
+The catalog records the instances and nodes whose checks have changed, so an update only needs to
+visit those instances and nodes.
+"""
+
+import asyncio
+
+import msgspec
+
+from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
+from waypost._server.catalog.tables.checks import CheckTable, States
+from waypost._server.features.checks.assignment import seed_of
+from waypost.model import ServiceName
+
+_Owner = tuple[str, str, str]
+
+
+class RosterEntry:
+    """A health check and its scheduling state on this node."""
+
+    __slots__ = (
+        "appears_by_s",
+        "began_s",
+        "due_s",
+        "follows",
+        "is_late",
+        "is_mine",
+        "is_proposing",
+        "is_slow",
+        "is_waiting",
+        "key",
+        "prober",
+        "probes",
+        "reap",
+        "renewal_interval_s",
+        "renewed_s",
+        "second",
+        "seed",
+        "state",
+        "streak",
+        "timer",
+    )
+
+    def __init__(self, key: CheckKey, state: CheckState) -> None:
+        self.key = key
+        self.state = state
+        self.seed = seed_of(*key)
+        self.follows: ServiceName = ""
+        """The target service if this is an alias check that runs on this node, otherwise empty."""
+        self.is_late = False
+        self.is_mine = False
+        self.is_proposing = False
+        self.is_slow = False
+        self.is_waiting = False
+        """Whether the check is queued because too many probes are running."""
+        self.prober: NodeName = ""
+        """The member that runs the next probe (see ``peer_probes``)."""
+        self.probes: set[asyncio.Task[None]] = set()
+        """The running probe tasks. A second probe starts if the first one is slow to complete."""
+        self.began_s = 0.0
+        """The event loop time at which the first running probe started."""
+        self.appears_by_s = 0.0
+        """The event loop time until which failures of a newly registered target are ignored.
+
+        The value is 0 once this grace period is over.
+        """
+        self.streak = 0
+        self.due_s = self.renewed_s = 0.0
+        self.renewal_interval_s = 0.0
+        """The longest time that the provider has taken to renew a TTL check."""
+        self.timer: asyncio.TimerHandle | None = None
+        self.second: asyncio.TimerHandle | None = None
+        self.reap: asyncio.TimerHandle | None = None
+
+    def cancel_probes(self) -> None:
+        """Cancel the running probes."""
+        for probe in self.probes:
+            probe.cancel()
+
+
+class RosterChanges(msgspec.Struct, frozen=True):
+    """The checks that have changed since the last scan."""
+
+    removed: list[RosterEntry]
+    redefined: list[RosterEntry]
+    """Checks that are new or have a new definition."""
+    updated: list[RosterEntry]
+    """The checks whose status or output has changed, but whose definition has not."""
+
+
+class Roster:
+    """All health checks, indexed by key."""
+
+    def __init__(self) -> None:
+        self.entries: dict[CheckKey, RosterEntry] = {}
+        self._table: CheckTable | None = None
+        self._of: dict[_Owner, dict[str, RosterEntry]] = {}
+
+    def scan(self, checks: CheckTable) -> RosterChanges:
+        """Update the roster from the catalog's check table and return the changes."""
+        changes = RosterChanges([], [], [])
+        changed = list(checks.changed or ())
+        # Compare all checks if this is the first scan or if the catalog was replaced.
+        if checks is not self._table:
+            known = (node or (service, id_) for service, id_, node in self._of)
+            changed = [*checks.instances, *checks.nodes, *known]
+        self._table, checks.changed = checks, {}
+        for each in changed:
+            if isinstance(each, str):
+                self._take(("", "", each), checks.of_node(each), changes)
+            else:
+                self._take((*each, ""), checks.own(each), changes)
+        return changes
+
+    def _take(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
+        known = self._of.get(owner, {})
+        now = {state.check.id: state for state in states}
+        for check_id in [each for each in known if each not in now]:
+            removed = known.pop(check_id)
+            changes.removed.append(removed)
+            del self.entries[removed.key]
+        for check_id, state in now.items():
+            entry = known.get(check_id)
+            if entry is None:
+                entry = known[check_id] = RosterEntry((*owner, check_id), state)
+                self.entries[entry.key] = entry
+                changes.redefined.append(entry)
+            elif entry.state is not state:
+                is_other = entry.state.check != state.check
+                entry.state = state
+                (changes.redefined if is_other else changes.updated).append(entry)
+        if known:
+            self._of[owner] = known
+        else:
+            self._of.pop(owner, None)

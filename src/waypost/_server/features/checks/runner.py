@@ -1,0 +1,719 @@
+"""Run the health checks that are assigned to this node, and report status changes.
+
+Every node tracks all checks but runs only some of them (see ``assignment``). A result is written to
+the log only when enough consecutive results change the check's status (see ``schedule``). Results
+that confirm the current status, including repeated TTL reports, cause no log writes.
+
+If a probe's result differs from the current status, the probe is repeated after a short delay. If a
+probe is slow to complete, a second probe starts in parallel. A failure therefore requires two
+failed probes, but is still detected within the interval plus the timeout. A new target has a grace
+period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
+
+A check that was registered through an agent is probed by that agent. Its node only verifies that
+the agent exists, and deregisters the instance if the check stays critical.
+
+A node that has lost contact with the quorum keeps probing but writes no results. When it regains
+the quorum, it discards the failures that it has counted and the probes that are still running.
+Clients may have been unable to report TTL checks during the outage, so all TTLs restart as well.
+While many providers are silent together (see ``eviction_pause``), TTL checks do not expire if that
+would leave a service without usable instances, and expired checks deregister no instances.
+
+The number of concurrent probes is limited by two separate pools, called lanes. If a critical
+check's probe times out, the check moves to the second lane until its target responds. Unresponsive
+targets therefore cannot delay the probes of healthy targets.
+"""
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from random import Random
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.commands import (
+    Command,
+    Deregister,
+    DropNode,
+    Outcome,
+    ReapCheck,
+    ReportCheck,
+    encode_part,
+)
+from waypost._protocol.health_checks import (
+    BY_AGENT,
+    Check,
+    CheckKey,
+    CheckState,
+    NodeName,
+    agent_session,
+    alias_target,
+    is_agent_session,
+)
+from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
+from waypost._server.features.checks.alias import result_of_alias
+from waypost._server.features.checks.assignment import (
+    at_host,
+    from_outside,
+    has_agent,
+    machine_host,
+    owner_of,
+    required_node,
+)
+from waypost._server.features.checks.peer_probes import PROBE, PeerProbes, member_after
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.roster import Roster, RosterEntry
+from waypost._server.features.checks.schedule import (
+    appears_in_s,
+    judge,
+    needs_second,
+    next_s,
+    second_s,
+)
+from waypost._server.registry.node import Node
+from waypost._server.registry.sessions.eviction_pause import OVERDUE_SHARE
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Unavailable, WaypostError
+from waypost.model import ServiceName
+
+log = logging.getLogger("waypost.health_checks")
+
+TICK_S: Final = 0.25
+"""How often to check which members are alive and whether this node has a quorum.
+
+The interval is much shorter than ``CONTACT_TIMEOUT_NS``, so polling barely delays the detection of
+a failed member.
+"""
+SCAN_S_MIN: Final = 0.002
+"""The minimum delay before scanning for changed checks. The delay batches changes into one scan."""
+SCAN_SHARE: Final = 20
+"""The pause between scans, as a multiple of the time that the last scan took.
+
+With this value, scanning uses at most about 5% of the CPU time.
+"""
+CONTACT_TIMEOUT_NS: Final = 2_000_000_000
+"""How long a member may be unreachable before its health checks move to other members.
+
+The timeout spans many heartbeats, so a brief network delay does not cause a reassignment.
+"""
+SLOTS: Final = (2_048, 512)
+"""The maximum numbers of concurrent probes for normal checks and for checks that time out.
+
+Each probe needs a socket, so both limits are reduced if the open-file limit is low.
+"""
+STARTS_PER_S: Final = 1_000
+"""The maximum number of newly assigned checks to start per second.
+
+The limit prevents a burst of connections when many checks are assigned together.
+"""
+RETRY_S: Final = 1.0
+"""The delay before retrying a write that expires a TTL check or deregisters an instance.
+
+The delay gives the first attempt time to commit.
+"""
+AGENT_FAILOVER_S: Final = 6.0
+"""The time in which an agent leaves a dead node and delivers the renewals that it was holding.
+
+An agent that takes longer loses its session anyway.
+"""
+TTL_EXPIRED: Final = "TTL expired"
+"""The start of the output of a TTL check that was not renewed in time."""
+RENEW_TTL: Final = "check-heard"
+"""The name of the RPC that forwards a TTL renewal to the node that runs the check.
+
+The request body is the check key.
+"""
+
+_NO_AGENT: Final = ProbeResult(
+    "critical", "The check was registered through an agent that no longer serves this instance."
+)
+_REMOVED_AT_ONCE: Final = 256
+"""The maximum number of a dead machine's instances per write, which keeps log entries small."""
+
+_decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Lane:
+    """A limit on concurrent probes, with a FIFO queue of waiting checks."""
+
+    def __init__(self, slots: int) -> None:
+        self.free = slots
+        self.waiting: deque[RosterEntry] = deque()
+
+
+class CheckRunner:
+    """Runs the health checks that are assigned to this node."""
+
+    def __init__(
+        self, node: Node, probes: Probes, *, slots: tuple[int, int] = SLOTS, files: int = 1 << 20
+    ) -> None:
+        """Set up the runner. ``files`` is the open-file limit of the process."""
+        self._node = node
+        self._probes = probes
+        self._peer_probes = PeerProbes(node, probes, files)
+        self._random = Random()  # This generator is only used for jitter.
+        self._loop = asyncio.get_running_loop()
+        self._roster = Roster()
+        self._aliases: dict[ServiceName, set[RosterEntry]] = {}
+        """The alias checks that this node runs, by target service."""
+        self._changed_targets: dict[ServiceName, None] = {}
+        """The services whose alias checks are waiting to be reevaluated."""
+        self._mirroring: asyncio.Task[None] | None = None
+        self._members: tuple[NodeName, ...] = (node.name,)
+        self._living: tuple[NodeName, ...] = (node.name,)
+        first, second = (max(1, min(most, files // 8)) for most in slots)
+        self._lanes = (_Lane(first), _Lane(second))
+        # This set holds all running probe tasks, including the tasks of removed checks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._scan_timer: asyncio.TimerHandle | None = None
+        self._scan_duration_s = 0.0
+        self._tick: asyncio.TimerHandle | None = None
+        self._unlisten: Callable[[], None] = lambda: None
+        self._is_cut_off = False
+        self._reconnected_s = 0.0
+        """The event loop time at which this node last restarted or regained the quorum."""
+        self._has_warned = False
+        """True once a warning about a skipped probe has been logged.
+
+        Later skipped probes are logged at debug level.
+        """
+        self.probed = 0
+        self.mine = 0
+
+    def start(self) -> None:
+        """Start running health checks. Without checks, the runner uses almost no CPU time."""
+        node = self._node
+        node.observers.check_events.local_checks = self
+        node.observers.check_events.listeners.append(self._changed)
+        self._unlisten = lambda: node.observers.check_events.listeners.remove(self._changed)
+        if node.peers is not None:
+            node.peers.serve(RENEW_TTL, self._on_renewal)
+            node.peers.serve(PROBE, self._peer_probes.serve)
+        self._scan(is_first=True)
+        if self._roster.entries:
+            # A restarted node does not know yet whether eviction is paused.
+            self._reconnected_s = self._loop.time()
+        self._on_tick()
+
+    async def stop(self) -> None:
+        self._unlisten()
+        self._node.observers.check_events.local_checks = None
+        for timer in (self._tick, self._scan_timer):
+            if timer is not None:
+                timer.cancel()
+        for entry in self._roster.entries.values():
+            self._stop_check(entry)
+        for lane in self._lanes:
+            lane.waiting.clear()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # Check assignment
+
+    def _changed(self, revision: int, services: Sequence[str]) -> None:  # noqa: ARG002
+        self.update_aliases(services)
+        if self._scan_timer is None:
+            delay_s = max(SCAN_S_MIN, SCAN_SHARE * self._scan_duration_s)
+            self._scan_timer = self._loop.call_later(delay_s, self._scan)
+
+    def _on_tick(self) -> None:
+        self._tick = self._loop.call_later(TICK_S, self._on_tick)
+        living = self._live_members()
+        if living != self._living:
+            self._living = living
+            for entry in self._roster.entries.values():
+                self._assign(entry)
+        if self._is_cut_off and not self._node.is_cut_off:
+            self._reconnected_s = self._loop.time()
+            for entry in self._roster.entries.values():
+                self._renew(entry)
+                entry.cancel_probes()
+                entry.streak = 0
+        self._is_cut_off = self._node.is_cut_off
+
+    def _live_members(self) -> tuple[str, ...]:
+        node = self._node
+        try:
+            members = node.engine.status.members
+        except WaypostError:
+            return self._living
+        peers = node.peers
+        self._members = members
+        # If the node has no peer connections, the engine's member list contains only live members,
+        # so the list needs no filtering.
+        if peers is None:
+            return members or (node.name,)
+        now = node.clock()
+        return tuple(
+            name
+            for name in members
+            if name == node.name or now - peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
+        )
+
+    def _scan(self, *, is_first: bool = False) -> None:
+        self._scan_timer = None
+        began_s = time.perf_counter()
+        changes = self._roster.scan(self._node.catalog.checks)
+        for entry in changes.removed:
+            self._stop_check(entry)
+        for entry in changes.redefined:
+            self._stop_check(entry)
+            interval_s = entry.state.check.interval_ms / 1000
+            entry.appears_by_s = 0.0 if is_first else self._loop.time() + interval_s
+            self._assign(entry)
+        for entry in changes.updated:
+            if entry.is_mine:
+                self._arm_reaping(entry)
+        self._scan_duration_s = time.perf_counter() - began_s
+
+    def _assign(self, entry: RosterEntry) -> None:
+        # Other nodes cannot take over a node-level check, because it has no address that they could
+        # probe. Leave such a check assigned to its node, even while that node is down.
+        nodes = self._members if entry.key[2] else self._living
+        owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
+        is_mine = owner == self._node.name
+        if is_mine and not entry.is_mine:
+            entry.is_mine = True
+            self.mine += 1
+            entry.streak = 0
+            entry.prober = self._node.name
+            check = entry.state.check
+            if check.kind == "ttl":
+                self._renew(entry)
+                self._arm_ttl(entry)
+            elif check.kind != "manual":
+                if check.kind == "alias":
+                    entry.follows, _ = alias_target(check)
+                    self._aliases.setdefault(entry.follows, set()).add(entry)
+                spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
+                self._probe_in(entry, self._random.random() * spread_s)
+            self._arm_reaping(entry)
+        elif entry.is_mine and not is_mine:
+            self._stop_check(entry)
+
+    def _best_node(self, entry: RosterEntry, nodes: Sequence[NodeName]) -> NodeName:
+        """Return the node that must run the check, or "" if any of ``nodes`` may run it."""
+        check = entry.state.check
+        machine = required_node(self._node.catalog, entry.key, check)
+        return machine if check.runs_on or machine in nodes else ""
+
+    def _stop_check(self, entry: RosterEntry) -> None:
+        if entry.follows:
+            self._aliases[entry.follows].discard(entry)
+            if not self._aliases[entry.follows]:
+                del self._aliases[entry.follows]
+            entry.follows = ""
+        self.mine -= entry.is_mine
+        entry.is_mine = False
+        for timer in (entry.timer, entry.second, entry.reap):
+            if timer is not None:
+                timer.cancel()
+        entry.timer = entry.second = entry.reap = None
+        entry.cancel_probes()
+
+    # Probing
+
+    def _probe_in(self, entry: RosterEntry, delay_s: float) -> None:
+        if entry.timer is not None:
+            entry.timer.cancel()
+        entry.timer = self._loop.call_later(delay_s, self._probe_now, entry)
+
+    def _probe_now(self, entry: RosterEntry) -> None:
+        if not entry.is_mine:
+            return
+        if entry.probes or entry.is_waiting:  # Don't overlap with the previous probe.
+            entry.is_late = True
+            return
+        entry.is_late = False
+        check = entry.state.check
+        # Schedule the next probe within the interval, with jitter to spread the checks out.
+        self._probe_in(entry, next_s(check, self._random.random()))
+        if check.registered_from.startswith(BY_AGENT):
+            if not has_agent(self._node.catalog, entry.key, check):
+                self._take_result(entry, _NO_AGENT, is_sure=True)
+            return
+        if check.kind == "alias":
+            entry.is_late = entry.is_proposing
+            self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
+            return
+        lane = self._lanes[entry.is_slow and entry.state.status == "critical"]
+        if lane.free:
+            self._begin(entry, lane)
+        else:
+            entry.is_waiting = True
+            lane.waiting.append(entry)
+
+    def _begin(self, entry: RosterEntry, lane: _Lane) -> None:
+        entry.is_waiting = False
+        if not entry.is_mine:
+            return
+        entry.began_s = self._loop.time()
+        if needs_second(entry.state, entry.streak, is_shared=self._is_shared(entry)):
+            delay_s = second_s(entry.state.check)
+            entry.second = self._loop.call_later(delay_s, self._begin_second, entry, lane)
+        self._probe(entry, lane, entry.prober)
+
+    def _is_shared(self, entry: RosterEntry) -> bool:
+        """Return True if another member can confirm that the check's target is unreachable."""
+        return len(self._living) > 1 and self._peer_probes.can_request(entry.state.check)
+
+    def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
+        """Start a second probe while the first is running, if the concurrency limit allows."""
+        entry.second = None
+        if lane.free:
+            self._probe(entry, lane, member_after(entry.prober, self._living))
+
+    def _probe(self, entry: RosterEntry, lane: _Lane, member: NodeName) -> None:
+        lane.free -= 1
+        task = self._loop.create_task(self._run(entry, member))
+        entry.probes.add(task)
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._ended, entry, lane))
+
+    def _ended(self, entry: RosterEntry, lane: _Lane, task: "asyncio.Task[None]") -> None:
+        entry.probes.discard(task)
+        self._tasks.discard(task)
+        lane.free += 1
+        while lane.free and lane.waiting:
+            self._begin(lane.waiting.popleft(), lane)
+        if entry.is_late:
+            self._probe_now(entry)
+
+    async def _probe_from(self, member: NodeName, entry: RosterEntry, check: Check) -> ProbeResult:
+        """Probe from ``member`` if possible, and choose the member for the next probe."""
+        result = None
+        if member != self._node.name and member in self._living:
+            result = await self._peer_probes.request(member, entry.key, entry.state.check)
+        if result is None:
+            # Record the fallback now, so that an overlapping probe does not run here as well.
+            member = entry.prober = self._node.name
+            result = await self._probes.probe(check)
+        entry.prober = member_after(member, self._living) if result.status == "critical" else member
+        return result
+
+    async def _run(self, entry: RosterEntry, member: NodeName) -> None:
+        check = requested = entry.state.check
+        best, catalog = self._best_node(entry, self._members), self._node.catalog
+        is_stand_in = best not in ("", self._node.name)
+        if is_stand_in:
+            requested = from_outside(catalog, entry.key, check)
+        elif not best and (host := machine_host(catalog, entry.key, check)):
+            is_here = host == self._node.settings.public_host or self._probes.is_this_machine(host)
+            requested = check if is_here else at_host(check, host)
+        try:
+            result = await self._probe_from(member, entry, requested)
+        except Exception as error:
+            log.exception("The probe for check %s failed unexpectedly.", entry.key)
+            result = ProbeResult("critical", f"The probe failed: {error}")
+        self.probed += 1
+        entry.is_slow = result.is_slow
+        if entry.second is not None:  # Cancel the scheduled second probe, which is not needed.
+            entry.second.cancel()
+            entry.second = None
+        if result.status == "critical" and entry.state.status != "critical":
+            # This node may have just lost its network, which it takes seconds to notice. A write
+            # would wait in a queue and be committed after the outage, so wait for the quorum here.
+            with suppress(WaypostError):
+                await self._node.barrier()
+        this = asyncio.current_task()
+        assert this is not None
+        entry.probes.discard(this)
+        if is_stand_in and (result.is_refused or result.is_forbidden):
+            return
+        # The target's health is unknown in two cases. Either the probe was skipped because the
+        # node is busy, or the address is blocked and the check has no ``registered_from``.
+        # Older Waypost versions did not record that field.
+        is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
+        if is_unknown and entry.state.output and not entry.appears_by_s:
+            self._keep_status(entry, result)
+            return
+        if entry.is_mine and entry.state.check is check:
+            if result.status == entry.state.status:
+                entry.cancel_probes()
+            self._take_result(entry, result, is_sure=False)
+
+    def _keep_status(self, entry: RosterEntry, result: ProbeResult) -> None:
+        level = logging.DEBUG if self._has_warned else logging.WARNING
+        log.log(
+            level, "Check %s could not be probed and keeps its status: %s", entry.key, result.output
+        )
+        self._has_warned = True
+
+    def _take_result(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
+        state = self._state(entry)
+        if state is None or entry.is_proposing:
+            return
+        check = state.check
+        is_first = not state.output or entry.appears_by_s > 0
+        left_s = entry.appears_by_s - self._loop.time()
+        if left_s > 0 and result.status == "critical" and not is_sure:
+            # The status stays critical, but store the probe's output so that users can see why the
+            # check is failing.
+            if not state.output and state.status == "critical":
+                self._propose(entry, result)
+            self._probe_in(entry, appears_in_s(check, left_s))
+            return
+        entry.appears_by_s = 0.0
+        is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
+        if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
+            is_first = is_other = False  # Only one member has failed to reach the target so far.
+        if is_first or is_other or (is_sure and result.status != state.status):
+            self._propose(entry, result)
+        elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
+            # The result differs from the current status. Probe again soon to confirm the result,
+            # instead of waiting for a full interval.
+            since_s = self._loop.time() - entry.began_s
+            self._probe_in(entry, max(0.0, second_s(check) - since_s))
+
+    def update_aliases(self, services: Iterable[ServiceName]) -> None:
+        """Reevaluate the alias checks that target these services."""
+        if not self._aliases:
+            return
+        self._changed_targets |= {each: None for each in services if each in self._aliases}
+        if self._changed_targets and (self._mirroring is None or self._mirroring.done()):
+            self._mirroring = self._loop.create_task(self._mirror())
+            self._tasks.add(self._mirroring)
+            self._mirroring.add_done_callback(self._tasks.discard)
+
+    async def _mirror(self) -> None:
+        """Reevaluate alias checks in time slices, because a service can have thousands of them."""
+        while self._changed_targets:
+            service = next(iter(self._changed_targets))
+            del self._changed_targets[service]
+            async for entry in cooperatively(list(self._aliases.get(service, ()))):
+                if entry.follows:
+                    self._probe_now(entry)
+
+    # TTL checks
+
+    def reported(self, keys: Mapping[CheckKey, bool]) -> None:
+        """Handle checks that a log entry has just updated.
+
+        ``keys`` maps each check to True if the check was registered again, or to False if only a
+        status was reported.
+        """
+        for key, is_again in keys.items():
+            entry = self._roster.entries.get(key)
+            if entry is None or not entry.is_mine:
+                continue
+            check = entry.state.check
+            if check.kind == "ttl":
+                if (state := self._state(entry)) and not state.output.startswith(TTL_EXPIRED):
+                    self._heard(entry)
+                else:
+                    self._renew(entry)
+            elif is_again and check.kind != "manual":
+                # Read the state from the catalog, because ``entry.state`` may be stale.
+                state = self._state(entry)
+                if state is not None and state.status == "critical":
+                    # The check was registered again, so the service has probably restarted and may
+                    # not be listening yet. Start a new grace period for the check.
+                    entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
+                    self._probe_in(entry, 0)
+
+    async def renew_ttl(self, state: CheckState) -> bool:
+        """Renew a TTL check without writing to the log.
+
+        Return False if the node that runs the check is unreachable or rejected the renewal.
+        """
+        key = (state.service, state.id, state.node, state.check.id)
+        if self._renew_own_ttl(key):
+            return True
+        entry, peers = self._roster.entries.get(key), self._node.peers
+        if entry is None or peers is None:
+            return False
+        try:
+            return bool(
+                await peers.call(owner_of(entry.seed, self._living), RENEW_TTL, _encode(key))
+            )
+        except Unavailable:
+            return False
+
+    async def _on_renewal(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        return b"\x01" if self._renew_own_ttl(_decode_key(body)) else b""
+
+    def _renew_own_ttl(self, key: CheckKey) -> bool:
+        entry = self._roster.entries.get(key)
+        if entry is None or not entry.is_mine or self._node.is_cut_off:
+            return False
+        state = self._state(entry)
+        if state is None or state.status == "critical" or entry.is_proposing:
+            # The check may have just expired. A renewal would then change the check's status, and
+            # that requires a log write.
+            return False
+        self._heard(entry)
+        return True
+
+    def _heard(self, entry: RosterEntry) -> None:
+        """Record a renewal by the check's provider."""
+        interval_s = self._loop.time() - entry.renewed_s
+        entry.renewal_interval_s = max(entry.renewal_interval_s, interval_s)
+        self._renew(entry)
+        self._node.eviction_pause.heard(entry.key)
+
+    def _renew(self, entry: RosterEntry) -> None:
+        entry.renewed_s = self._loop.time()
+        entry.due_s = entry.renewed_s + entry.state.check.ttl_ms / 1000
+
+    def _on_ttl_timer(self, entry: RosterEntry) -> None:
+        """Expire a TTL check if it was not renewed in time, and reschedule the check's timer."""
+        now_s = self._loop.time()
+        late_s = now_s - entry.due_s
+        state = self._state(entry)
+        ttl_ms = entry.state.check.ttl_ms
+        silent_ms = ttl_ms + int(late_s * 1000)
+        is_pending = state is not None and state.status != "critical"
+        if is_pending and silent_ms >= OVERDUE_SHARE * ttl_ms:
+            self._node.eviction_pause.overdue(entry.key, silent_ms, ttl_ms)
+        if late_s >= TICK_S and is_pending:
+            # The timer fired late, which means that this process was stalled. A renewal may still
+            # be waiting to be read, so postpone the expiry.
+            entry.due_s = now_s + min(late_s, RETRY_S)
+        elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
+            entry.due_s = now_s + RETRY_S / 20
+        elif late_s >= 0:
+            if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
+                last = f" Last output: {state.output}" if state.output else ""
+                why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
+                if is_agent_session(state):
+                    why = "Agent not live or unreachable"
+                self._propose(entry, ProbeResult("critical", why))
+            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
+        self._arm_ttl(entry)
+
+    def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
+        """Return True if an agent may be failing over with a timely renewal of this TTL check.
+
+        That is possible if a member fell silent shortly before the check's deadline.
+        """
+        node, (service, instance_id, machine, _) = self._node, entry.key
+        if node.peers is None or is_agent_session(entry.state):
+            return False
+        machine = machine or node.catalog.services.record((service, instance_id)).instance.node
+        if agent_session(node.catalog.checks.of_node(machine)) is None:
+            return False
+        overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
+        return any(
+            overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S
+            for name in self._members
+            if name != node.name
+        )
+
+    def _arm_ttl(self, entry: RosterEntry) -> None:
+        """Schedule a TTL check's timer for when the check is overdue, or else when it expires."""
+        now_s = self._loop.time()
+        overdue_s = entry.due_s - (1 - OVERDUE_SHARE) * entry.state.check.ttl_ms / 1000 + 0.002
+        at_s = overdue_s if overdue_s > now_s + 0.001 else max(entry.due_s, now_s + 0.001)
+        entry.timer = self._loop.call_at(at_s, self._on_ttl_timer, entry)
+
+    def _is_kept(self, entry: RosterEntry) -> bool:
+        """Return True if a TTL check keeps its status because eviction is paused.
+
+        The instance does not become suspect and still receives calls, so it is kept only if its
+        service has no other usable instance. A check that a lock session depends on always expires
+        on time.
+        """
+        service, instance_id, _, check_id = entry.key
+        catalog = self._node.catalog
+        if not service:
+            return False
+        node = catalog.services.record((service, instance_id)).instance.node
+        references = {check_id, bound_check(service, check_id)}
+        for name in catalog.lock_sessions.dependent.get(node, ()):
+            lock_session = catalog.lock_sessions.find(name)
+            if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
+                return False
+        return self._node.eviction_pause.keeps(
+            entry.key, interval_ns=int(entry.renewal_interval_s * 1e9), only_if_all_silent=True
+        )
+
+    # Proposals
+
+    def _arm_reaping(self, entry: RosterEntry) -> None:
+        state = entry.state
+        after_ms = state.check.deregister_after_ms
+        if entry.reap is not None:
+            entry.reap.cancel()
+            entry.reap = None
+        if after_ms and (state.service or is_agent_session(state)) and state.status == "critical":
+            gone_ms = self._node.catalog.now_ms - state.since_ms
+            delay_s = max(0, after_ms - gone_ms) / 1000
+            entry.reap = self._loop.call_later(delay_s, self._reap, entry)
+
+    def _reap(self, entry: RosterEntry) -> None:
+        state = self._state(entry)
+        if state is None or state.status != "critical":
+            return
+        # Schedule a retry in case the deregistration is not committed.
+        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)
+        check = state.check
+        may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
+        if self._loop.time() < self._reconnected_s + may_recover_s:
+            # Don't deregister the instance yet, because this node regained its quorum only
+            # recently. The instance may have recovered during the outage, when it could not report
+            # its status.
+            return
+        if self._node.eviction_pause.keeps(entry.key):
+            return
+        if state.service:
+            self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
+            return
+        # An instance with a session is kept alive by its provider, and not by the agent.
+        catalog = self._node.catalog
+        keys = (
+            k for k in catalog.nodes.each_on(state.node) if not catalog.services.record(k).session
+        )
+        removals = [Deregister(*key) for key in islice(keys, _REMOVED_AT_ONCE)]
+        is_last = len(removals) < _REMOVED_AT_ONCE
+        self._offer(entry, *removals, *[DropNode(state.node)] * is_last)
+
+    def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:
+        service, instance_id, node, check_id = entry.key
+        self._offer(
+            entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
+        )
+
+    def _offer(self, entry: RosterEntry, *commands: Command) -> None:
+        if self._is_cut_off or self._node.is_cut_off:
+            return
+        try:
+            self._node.admit("register")
+        except WaypostError as error:
+            log.debug("%s: %s", entry.key, error)
+            return
+        entry.is_proposing = True
+        self._node.offer(
+            encode_part([*commands]), [*commands], _ProposalListener(entry, self._probe_in), 0
+        )
+
+    def _state(self, entry: RosterEntry) -> CheckState | None:
+        service, instance_id, node, check_id = entry.key
+        return self._node.catalog.checks.find((service, instance_id), node, check_id)
+
+
+class _ProposalListener:
+    """Waits for a check's status update to finish, and then allows the check's next update."""
+
+    __slots__ = ("_entry", "_probe_in")
+
+    def __init__(self, entry: RosterEntry, probe_in: Callable[[RosterEntry, float], None]) -> None:
+        self._entry = entry
+        self._probe_in = probe_in
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        self._entry.streak = 0
+        if self._entry.follows and self._entry.is_late:
+            self._probe_in(self._entry, 0)
+
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        log.debug("The update for check %s was not committed: %s", self._entry.key, error)

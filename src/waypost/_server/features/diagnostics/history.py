@@ -1,0 +1,144 @@
+"""Query past changes to instances and splits, and reconstruct a service at an earlier time.
+
+Timestamps come from the leader's wall clock and are stored in each log entry, so every member
+returns the same result.
+"""
+
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.routing import rollout_text, split_of
+from waypost._protocol.wire import Inspect
+from waypost._server.catalog.history import EntryChanges, History
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.routing import RuleHistory
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Invalid, TooOld
+from waypost.model import ChangeKind, InstanceId, ServiceName
+
+NOW_MS: Final = 1 << 53
+"""A sentinel timestamp that means "now", independent of any clock."""
+
+
+async def changes_of(
+    history: History,
+    request: Inspect,
+    shows: Callable[[str], bool],
+    shows_author: Callable[[str], bool],
+) -> PastChanges:
+    """Return the changes that match a request, newest first.
+
+    All changes of a revision are returned together, so the result may have more than
+    ``request.limit`` changes.
+    """
+    if not 0 < request.limit <= LIMIT_MAX:
+        raise Invalid(
+            f"The limit must be between 1 and {LIMIT_MAX}, but is {request.limit}. Use 'before' "
+            "to fetch more changes.",
+            field="limit",
+        )
+    found: list[PastChange] = []
+    async for entry in cooperatively(
+        history.backwards(request.service, request.before or history.revision + 1)
+    ):
+        if _time_ms(entry) < request.time_ms:
+            return PastChanges(found)
+        async for service, kind, author, row in cooperatively(entry.changes[::-1]):
+            if request.service in ("", service) and shows(service):
+                view = instance_view(unpack(row))
+                who = (author.name, author.address) if shows_author(service) else ("", "")
+                if request.id in ("", view.id):
+                    found.append(
+                        PastChange(
+                            entry.revision, _time_ms(entry), kind, author.protocol, *who, view
+                        )
+                    )
+        if len(found) >= request.limit:
+            return PastChanges(found, entry.revision)
+    return PastChanges(found, is_complete=begins_ms(history) <= request.time_ms)
+
+
+async def with_splits(
+    page: PastChanges,
+    history: RuleHistory,
+    request: Inspect,
+    shows: Callable[[str], bool],
+    shows_author: Callable[[str], bool],
+) -> PastChanges:
+    """Add the changes to splits to a page of instance changes, and cut it to the limit again."""
+    if request.id:
+        return page
+    splits: list[PastSplit] = []
+    async for change in cooperatively(list(reversed(history.changes))):
+        revision, service, author = change.revision, change.service, change.author
+        is_full = len(splits) >= request.limit and revision < splits[-1].revision
+        if is_full or revision < page.before or change.time_ms < request.time_ms:
+            break
+        is_due = not request.before or revision < request.before
+        if is_due and request.service in ("", service) and shows(service):
+            split = split_of(service, change.rule)
+            who = (author.name, author.address) if shows_author(service) else ("", "")
+            why = rollout_text(split.rollout)
+            splits.append(PastSplit(revision, change.time_ms, author.protocol, *who, split, why))
+    revisions = sorted(
+        [each.revision for each in page.changes] + [each.revision for each in splits]
+    )
+    if not splits or len(revisions) < request.limit:
+        has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
+        return PastChanges(page.changes, page.before, page.is_complete and not has_gap, splits)
+    oldest = revisions[-request.limit]
+    changes = [each for each in page.changes if each.revision >= oldest]
+    return PastChanges(changes, oldest, splits=[each for each in splits if each.revision >= oldest])
+
+
+async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:
+    """Reconstruct a service at ``time_ms`` by undoing all later changes.
+
+    Raises:
+        TooOld: The history does not reach back that far.
+    """
+    if time_ms >= NOW_MS:
+        return PastService([each async for each in cooperatively(catalog.records(service))], [])
+    if time_ms < (first_ms := begins_ms(catalog.history)):
+        begins = datetime.fromtimestamp(first_ms / 1000, UTC)
+        raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
+    # Capture both sources before pausing, so that the history ends where the records begin.
+    present, rows = catalog.records(service), rows_of(catalog.history, service, catalog.revision)
+    records = {record.instance.id: record async for record in cooperatively(present)}
+    uncertain: set[InstanceId] = set()
+    async for at_ms, kind, row in cooperatively(rows):
+        record = unpack(row)
+        instance_id, is_later = record.instance.id, at_ms > time_ms
+        if not (is_later or uncertain):
+            break
+        if is_later or instance_id in uncertain:
+            records[instance_id] = record
+            uncertain.discard(instance_id)
+            if kind == ("up" if is_later else "down"):
+                del records[instance_id]
+            elif is_later:
+                uncertain.add(instance_id)
+    return PastService(list(records.values()), sorted(uncertain))
+
+
+def rows_of(
+    history: History, service: ServiceName, last: int
+) -> Iterator[tuple[int, ChangeKind, Row]]:
+    """Yield the time, kind and row of a service's changes, from revision ``last`` backward."""
+    for entry in history.backwards(service, last + 1):
+        for name, kind, _, row in reversed(entry.changes):
+            if name == service:
+                yield _time_ms(entry), kind, row
+
+
+def _time_ms(entry: EntryChanges) -> int:
+    return entry.wall_ms or entry.at_ms
+
+
+def begins_ms(history: History) -> int:
+    """Return the start time of the retained history, or 0 if no history has been discarded."""
+    return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)

@@ -1,0 +1,180 @@
+"""Detect the problems that only show over time, or across the whole catalog.
+
+All durations are measured on the monotonic clock, so a jump of the wall clock has no effect.
+"""
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterator
+from heapq import nsmallest
+from itertools import islice
+from statistics import median
+from typing import Final
+
+from waypost._protocol.problems import NodeProblem
+from waypost._server.features.diagnostics.node_reports import missing_services
+from waypost._server.registry.node import Node
+from waypost._server.transport.fd_limits import files_max
+from waypost.model import ServiceName, is_pickable
+
+WINDOW_NS: Final = 15 * 60 * 1_000_000_000
+"""How long elections, expired leases and slow syncs are counted.
+
+The window is long enough for an alert to reach an operator before the problem disappears.
+"""
+ELECTIONS_MAX: Final = 5
+"""The tolerated number of leader changes per window. It allows a rolling restart of five nodes."""
+EXPIRED_MIN: Final = 20
+"""The tolerated number of expired leases per window in a small registry, where crashes are rare."""
+EXPIRED_SHARE: Final = 10
+"""A larger registry tolerates the expiry of one in this many sessions per window."""
+SLOW_SYNC_S: Final = 0.05
+"""The median sync time above which a disk is slow. This is a third of the election timeout."""
+SYNCS_MIN: Final = 5
+"""The number of syncs that is needed to rate a disk, so that a few outliers have no effect."""
+FILES_SHARE: Final = 0.7
+"""The share of the open-file limit that may be in use. The rest leaves time to raise the limit."""
+_FILE_SAMPLES: Final = 100
+"""The number of descriptors to check, which estimates the share in use to about one percent."""
+_SAMPLE_NS: Final = 1_000_000_000
+"""The interval between samples of a counter, which bounds the number of samples in the window."""
+_SCAN_STEPS: Final = 1_000
+"""The number of instances to examine per tick, which takes about 2 ms."""
+_NAMES_MAX: Final = 5
+"""The maximum number of service names in a message, which keeps the message on a few lines."""
+
+
+class RecentIncrease:
+    """The increase of a counter during the last ``WINDOW_NS``."""
+
+    def __init__(self, read: Callable[[], int]) -> None:
+        self._read = read
+        self._before_window = 0
+        self._samples: deque[tuple[int, int]] = deque()
+
+    def update(self, now_ns: int) -> int:
+        """Sample the counter, and return its increase."""
+        samples, count = self._samples, self._read()
+        while samples and now_ns - samples[0][0] > WINDOW_NS:
+            _, self._before_window = samples.popleft()
+        if not samples or (count != samples[-1][1] and now_ns - samples[-1][0] >= _SAMPLE_NS):
+            samples.append((now_ns, count))
+        return count - self._before_window
+
+
+class Monitor:
+    """Checks a node periodically, and adds the results to the node's problems."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._elections = RecentIncrease(lambda: node.engine.trace.elections)
+        self._expired = RecentIncrease(lambda: node.leases_expired)
+        self._changed = set(node.catalog.services.by_name)
+        self._down: set[ServiceName] = set()
+        self._lost_until_ns = 0
+        self._scan = self._scan_changed()
+        node.observers.on_services_changed.append(self._changed.update)
+        node.on_tick.append(self._continue_scan)
+        for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
+            node.problems.add(source)
+        node.problems.add(self._check_rollback)
+        node.problems.add(self._check_services, is_private=True)
+
+    def _check_rollback(self) -> Iterator[NodeProblem]:
+        """Report a client that has seen a revision which the cluster has not reached.
+
+        Clients are not trusted, so this is only a warning.
+        """
+        node, now_ns = self._node, self._node.clock()
+        revision, at_ns = node.reported_revision
+        if revision and at_ns < now_ns - (node.age_ms + 1) * 1_000_000:
+            node.reported_revision = (0, 0)
+            if revision > node.revision:
+                self._lost_until_ns = now_ns + WINDOW_NS
+        if now_ns < self._lost_until_ns and node.engine.status.engine == "etcd":
+            message = (
+                "A client has seen a later revision than etcd contains. If etcd's data was rolled "
+                "back, stop all nodes and follow the restore procedure in docs/how-to/etcd.md."
+            )
+            yield NodeProblem("EtcdFailing", "warning", message, "rollback")
+
+    def _check_elections(self) -> Iterator[NodeProblem]:
+        if (count := self._elections.update(self._node.clock())) > ELECTIONS_MAX:
+            message = (
+                f"The leader changed {count} times in 15 minutes. Look for a member that keeps "
+                "restarting, has a slow disk or is short of CPU."
+            )
+            yield NodeProblem("FrequentElections", "warning", message)
+
+    def _check_leases(self) -> Iterator[NodeProblem]:
+        count = self._expired.update(self._node.clock())
+        if count > max(EXPIRED_MIN, len(self._node.sessions) // EXPIRED_SHARE):
+            message = (
+                f"{count} leases expired in 15 minutes. Run 'waypost history --since 15m' to see "
+                "which providers are affected."
+            )
+            yield NodeProblem("LeasesExpiring", "warning", message)
+
+    def _check_disk(self) -> Iterator[NodeProblem]:
+        syncs = self._node.engine.trace.recent_syncs_s(WINDOW_NS / 1e9)
+        if len(syncs) >= SYNCS_MIN and (typical_s := median(syncs)) > SLOW_SYNC_S:
+            message = (
+                f"A disk sync takes {typical_s * 1000:.0f} ms, which slows down writes. Move the "
+                "data directory to a faster or less busy disk."
+            )
+            yield NodeProblem("SlowDisk", "warning", message)
+
+    def _check_services(self) -> Iterator[NodeProblem]:
+        if not self._node.is_cut_off and (down := self._down.union(missing_services(self._node))):
+            more = f" and {len(down) - _NAMES_MAX} more" if len(down) > _NAMES_MAX else ""
+            message = (
+                f"There is no usable instance of {', '.join(nsmallest(_NAMES_MAX, down))}{more}. "
+                "Run 'waypost history NAME' and 'waypost checks NAME' to see why."
+            )
+            yield NodeProblem("ServiceDown", "warning", message)
+
+    def _continue_scan(self) -> None:
+        # Work faster if there is a backlog, so that the set of changed services stays bounded.
+        for is_done in islice(self._scan, _SCAN_STEPS + len(self._changed) // 50):
+            if is_done:
+                return
+
+    def _scan_changed(self) -> Iterator[bool]:
+        """Update the set of services that are down, in small steps. Yield True when idle."""
+        while True:
+            while self._changed:
+                name, is_down = self._changed.pop(), False
+                for record in self._node.catalog.records(name):
+                    is_down = not is_pickable(record)
+                    if not is_down:
+                        break
+                    yield False
+                (self._down.add if is_down else self._down.discard)(name)
+                yield False
+            yield True
+
+
+def _check_files() -> Iterator[NodeProblem]:
+    limit = files_max()
+    if _is_short_of_files(limit):
+        message = (
+            f"More than {FILES_SHARE:.0%} of the {limit} file descriptors are in use. Raise the "
+            "limit with 'ulimit -n' or systemd's LimitNOFILE=, or add a node."
+        )
+        yield NodeProblem("FewFilesLeft", "error", message)
+
+
+def _is_short_of_files(limit: int) -> bool:
+    # Listing the open files is too slow with many clients, so check evenly spaced descriptors. The
+    # lowest free descriptor would be misleading, because every closed connection leaves a gap.
+    free = (n for n in range(_FILE_SAMPLES, 0, -1) if not _is_open(limit * n // _FILE_SAMPLES - 1))
+    tolerated = round((1 - FILES_SHARE) * _FILE_SAMPLES)
+    return len(list(islice(free, tolerated))) < tolerated
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.fstat(descriptor)
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,141 @@
+"""Build the Prometheus metrics of a node."""
+
+import os
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from itertools import accumulate
+from pathlib import Path
+from typing import Final
+
+from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.exact_version import exact_version
+from waypost._protocol.identities import WARN_OF_END_MS
+from waypost._protocol.problems import KINDS
+from waypost._server.catalog import speedups
+from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
+from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.node import Node
+from waypost._server.registry.status import status_of
+
+SERVICES_MAX: Final = 500
+"""The maximum number of services for which per-service metrics are exported.
+
+The limit bounds label cardinality. If there are more services, the least healthy ones are exported.
+"""
+
+
+def metrics_of(node: Node) -> list[Metric]:
+    """Return the node, consensus and process metrics."""
+    status = status_of(node, names_clients=False)
+    ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
+    catalog = node.catalog
+    return [
+        _problem_metric(node),
+        *_consensus_metrics(node),
+        *_of_process(),
+        metric("waypost_leases_expired_total", node.leases_expired),
+        metric("waypost_revision", status.revision),
+        metric("waypost_services", status.services),
+        metric("waypost_instances", status.instances),
+        metric("waypost_suspects", catalog.services.orphan_count),
+        metric("waypost_eviction_paused", status.eviction_paused),
+        metric("waypost_sessions", status.sessions),
+        metric("waypost_connections", status.connections),
+        metric("waypost_watchers", status.watchers),
+        metric("waypost_keys", len(catalog.keys)),
+        metric("waypost_keys_bytes", catalog.keys.size),
+        metric("waypost_holders", len(catalog.lock_sessions)),
+        metric("waypost_tokens_ending", ending),
+        metric("waypost_writable", float(status.writable)),
+        metric("waypost_hears_majority", float(not node.is_cut_off)),
+        metric("waypost_is_leader", float(status.role == "leader")),
+        metric("waypost_waiting_commands", node.replica.waiting_commands),
+        *_load_metrics(node),
+    ]
+
+
+def _problem_metric(node: Node) -> Metric:
+    counts = Counter(problem.kind for problem in node.problems.current())
+    samples = [({"kind": kind}, float(counts[kind])) for kind in KINDS]
+    return metric("waypost_problems", samples)
+
+
+def _load_metrics(node: Node) -> list[Metric]:
+    """Return the metrics that show how busy the node is and how much work it rejects."""
+    syncs, sync_s = node.engine.syncs
+    shed: list[tuple[dict[str, str], float]] = [
+        ({"kind": kind}, float(n)) for kind, n in node.admission.shed.items()
+    ]
+    return [
+        metric("waypost_commands_total", node.commands_applied),
+        metric("waypost_log_syncs_total", syncs),
+        metric("waypost_log_sync_seconds_total", sync_s),
+        metric("waypost_stalls_total", node.ticker.stalls),
+        metric("waypost_longest_stall_seconds", node.ticker.scheduler.longest_stall_s),
+        metric("waypost_watch_coalesced_total", node.observers.watches.coalesced),
+        metric("waypost_shed_total", shed),
+        metric("waypost_files_max", node.files.max),
+        metric(
+            "waypost_connections_refused_total",
+            [({"protocol": protocol}, float(n)) for protocol, n in node.files.refused.items()],
+        ),
+    ]
+
+
+def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
+    some = worst_first[:SERVICES_MAX]
+    by_health = [
+        ({"service": each.service, "health": health}, float(count))
+        for each in some
+        for health, count in each.by_health.items()
+    ]
+    pickable = [({"service": each.service}, float(each.pickable)) for each in some]
+    return [
+        metric("waypost_service_instances", by_health),
+        metric("waypost_service_pickable", pickable),
+        metric("waypost_services_unlisted", len(worst_first) - len(some)),
+    ]
+
+
+def _consensus_metrics(node: Node) -> list[Metric]:
+    status, trace = node.engine.member_status, node.engine.trace
+    voters, count = (
+        [each for each in (node.peers.members() if node.peers else ()) if each.votes],
+        len(node.engine.status.members),
+    )
+    followers = [each for each in voters if each.role == "follower" and status.role == "leader"]
+    lags = [({"peer": each.name}, float(max(0, status.commit - each.held))) for each in followers]
+    buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)
+    syncs = [({"le": bound}, float(below)) for bound, below in buckets]
+    syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
+    build = {"version": exact_version(), "build": speedups.BUILD, "engine": status.epoch.engine}
+    return [
+        metric("waypost_build_info", [(build, 1)]),
+        metric("waypost_members", count),
+        metric("waypost_members_up", count - sum(each.role == "away" for each in voters)),
+        metric("waypost_quorum", 0 if status.epoch.engine == "etcd" else count // 2 + 1),
+        metric("waypost_has_leader", float(bool(node.leader))),
+        metric(
+            "waypost_has_disk_space",
+            float(all(problem.kind != "DiskFull" for problem in node.engine.problems())),
+        ),
+        metric("waypost_elections_total", trace.elections),
+        metric("waypost_peer_lag_entries", lags),
+        metric("waypost_disk_sync_seconds", syncs),
+    ]
+
+
+def _of_process() -> list[Metric]:
+    """Return the process metrics, under the standard names of the Prometheus client libraries."""
+    found = {"cpu_seconds_total": time.process_time()}
+    if sys.platform == "linux":
+        with suppress(OSError):  # A sandbox may hide /proc.
+            found["max_fds"] = os.sysconf("SC_OPEN_MAX")
+            # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
+            files = Path("/proc/self/fd")
+            found["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
+            pages = int(Path("/proc/self/statm").read_text().split()[1])
+            found["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
+    return [metric(f"process_{name}", value) for name, value in found.items()]

@@ -1,0 +1,147 @@
+"""Collect diagnostic reports from all nodes.
+
+Collecting reports does not require a leader, so it also works during an outage.
+"""
+
+import asyncio
+import shutil
+from contextlib import suppress
+from statistics import median
+from time import monotonic
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._protocol.problems import NodeProblem
+from waypost._server.registry.consensus_trace import ConsensusEvent
+from waypost._server.registry.consumers import Dependency, SampledCall
+from waypost._server.registry.node import BackupSchedule, Node
+from waypost.errors import WaypostError
+
+REPORT: Final = "report on itself"
+"""The name of the peer call that returns a ``NodeReport``."""
+WAIT_S: Final = 0.3
+"""The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
+Topic = Literal["state", "agreement", "dependencies", "calls"]
+DETAILS: Final = "details"
+"""The subject of a "state" report that includes ``NodeDetails``.
+
+It is not a topic of its own, because an older node rejects unknown topics but ignores this subject.
+"""
+_SYNCS_WITHIN_S: Final = 900
+"""The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
+
+
+class NodeDetails(msgspec.Struct, frozen=True):
+    """The resources and problems of one node."""
+
+    uptime_s: float
+    connections: int
+    disk_bytes: int | None
+    """The size of the data directory's file system, or None if it is unknown or there is none."""
+    disk_free_bytes: int | None
+    sync_ms: float | None
+    """The median duration of the recent disk syncs, or None if there were none."""
+    backups: BackupSchedule | None
+    """The node's scheduled backups, or None if it runs without ``--backup-dir``."""
+    problems: list[NodeProblem]
+
+
+class NodeReport(msgspec.Struct, omit_defaults=True):
+    name: str
+    role: str
+    unready_reason: str = msgspec.field(name="trouble")
+    round: int
+    on_disk: int
+    committed: int
+    clock_ms: float
+    missing: list[str] = []
+    """The services that have lost all instances (see ``Consumers.missing``)."""
+    events: list[ConsensusEvent] = []
+    dependencies: list[Dependency] = []
+    calls: list[SampledCall] = []
+    details: NodeDetails | None = None
+
+
+async def own_report(node: Node, topic: Topic, subject: str) -> NodeReport:
+    details = await _details(node) if (topic, subject) == ("state", DETAILS) else None
+    engine, status = node.engine, node.engine.member_status
+    report = NodeReport(
+        node.name,
+        engine.status.role,
+        node.unready_reason,
+        status.ballot.round,
+        status.durable,
+        status.commit,
+        monotonic() * 1000,
+        details=details,
+    )
+    match topic:
+        case "state":
+            report.missing = missing_services(node)
+        case "agreement":
+            report.events = [*engine.trace.events, *engine.trace.writes]
+        case "dependencies":
+            report.dependencies = node.observers.consumers.dependencies()
+        case "calls":
+            report.calls = node.observers.consumers.samples(subject)
+    return report
+
+
+async def _details(node: Node) -> NodeDetails:
+    total = free = None
+    if node.settings.data_dir:
+        with suppress(OSError):  # This includes the timeout, so a hung disk cannot hide the rest.
+            async with asyncio.timeout(WAIT_S / 2):
+                total, _, free = await asyncio.to_thread(shutil.disk_usage, node.settings.data_dir)
+    syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
+    return NodeDetails(
+        (node.clock() - node.startup.started_ns) / 1e9,
+        node.clients.connections,
+        total,
+        free,
+        median(syncs) * 1000 if syncs else None,
+        node.backup_schedule(),
+        node.problems.current(),
+    )
+
+
+def missing_services(node: Node) -> list[str]:
+    return node.observers.consumers.missing(node.catalog, node.writes.cluster_ms(node.clock()))
+
+
+async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:
+    return msgspec.msgpack.encode(
+        await own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
+    )
+
+
+async def gather_reports(node: Node, topic: Topic, subject: str = "") -> list[NodeReport]:
+    """Return the reports of all nodes that respond in time.
+
+    Event timestamps are converted to Unix time on this node's clock.
+    """
+    peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
+
+    async def fetch_report(name: str) -> NodeReport | None:
+        requested_s = monotonic()
+        with suppress(TimeoutError, WaypostError):
+            if peers is None or name == node.name:
+                report = await own_report(node, topic, subject)
+            else:
+                async with asyncio.timeout(WAIT_S):
+                    body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, subject)))
+                report = msgspec.msgpack.decode(body, type=NodeReport)
+            # As in NTP, assume that the peer read its clock halfway through the round trip.
+            shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
+            report.events = [
+                msgspec.structs.replace(
+                    each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
+                )
+                for each in report.events
+            ]
+            return report
+        return None
+
+    names = [node.name] if peers is None else [each.name for each in peers.members()]
+    return list(filter(None, await asyncio.gather(*map(fetch_report, names))))

@@ -1,0 +1,325 @@
+"""Serve diagnostic queries, filtered by the grants of the current principal."""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Final
+
+import msgspec
+
+from waypost._protocol import wire
+from waypost._protocol.diagnostics import (
+    Failure,
+    MemberHealth,
+    Overview,
+    PastChanges,
+    PastService,
+    ServiceHealth,
+    ServiceTraffic,
+    TrafficFigures,
+    TrafficList,
+)
+from waypost._protocol.routing import split_of
+from waypost._server.catalog.permissions import may_request
+from waypost._server.features.diagnostics import history as past
+from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
+from waypost._server.features.diagnostics.failures import FAILING, failures_of
+from waypost._server.features.diagnostics.node_reports import (
+    DETAILS,
+    NodeDetails,
+    NodeReport,
+    gather_reports,
+)
+from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
+from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
+from waypost._server.features.traffic.store import SLOT_S, SLOTS
+from waypost._server.features.traffic.views import consumer_traffic, service_traffic, traffic_list
+from waypost._server.registry.auth.principals import PRINCIPAL, require_request
+from waypost._server.registry.consensus_trace import ConsensusEvent
+from waypost._server.registry.consumers import Dependency, SampledCall
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost.model import Query, Revision
+
+_SILENT_MS: Final = 1_000
+"""The time without contact after which a member is reported as "away".
+
+The value spans many heartbeat intervals, so a single late heartbeat has no effect.
+"""
+
+
+class ConsensusReport(msgspec.Struct, frozen=True):
+    """Recent elections and sampled writes, in chronological order."""
+
+    members: list[MemberHealth]
+    events: list[ConsensusEvent]
+
+
+class ClusterReport(msgspec.Struct, frozen=True):
+    """The operator's view of the nodes and agents."""
+
+    members: list[MemberHealth]
+    details: dict[str, NodeDetails]
+    """The details of each node that responded and is recent enough to report them, by name."""
+    agent_count: int
+    agents_down: int
+    agents: list[AgentHealth]
+    """One page of the agents, the dead ones first."""
+
+
+class Graph(msgspec.Struct, frozen=True):
+    """The dependency graph of consumers and the services that they watch."""
+
+    dependencies: list[Dependency]
+    services: list[ServiceHealth]
+
+
+class SampledCalls(msgspec.Struct, frozen=True):
+    """A sample of the load-balancing decisions that the consumers of a service have made."""
+
+    calls: list[SampledCall]
+
+
+def _may_inspect(service: str) -> bool:
+    principal = PRINCIPAL.get()
+    return principal is None or not principal.is_limited or principal.may_inspect(service)
+
+
+class Diagnostics:
+    def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
+        """Initialize the object. ``visible`` returns the read view for the current principal."""
+        self._node = node
+        self._visible = visible
+        self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
+        """The most recent query, and whether each service matched that query.
+
+        The matches are cached because the web console repeats the same query every second.
+        """
+
+    async def history(self, request: wire.Inspect) -> PastChanges:
+        self._require(request.service)
+        catalog, shows = self._node.catalog, self._visible().catalog.shows
+        page = await past.changes_of(catalog.history, request, shows, _may_inspect)
+        return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
+
+    async def service_at(self, service: str, time_ms: int) -> PastService:
+        self._require(service)
+        return await past.service_at(self._node.catalog, service, time_ms)
+
+    async def releases(self, service: str) -> Releases:
+        """Return a service's deployments and splits during the hour that its traffic covers."""
+        self._require(service)
+        catalog, since_ms = self._node.catalog, self._node.wall_ms() - SLOTS * SLOT_S * 1000
+        page = await past.with_splits(
+            PastChanges([]),
+            catalog.rule_history,
+            wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
+            self._visible().catalog.shows,
+            _may_inspect,
+        )
+        return Releases(await deployments_of(catalog, service, since_ms), page.splits)
+
+    def _require(self, service: str) -> None:
+        self._node.admit("list")
+        if service:
+            require_request(wire.RESOLVE, "view the history of", service)
+
+    async def overview(
+        self,
+        status: wire.NodeStatus,
+        limit: int,
+        name: str = "",
+        query: Query | None = None,
+        offset: int = 0,
+        order: str = "health",
+    ) -> Overview:
+        """Return the health of the cluster and ``limit`` services, in one of the ``ORDERS``.
+
+        Only services whose name contains ``name`` and that have an instance matching ``query`` are
+        included. The first ``offset`` services are skipped.
+        """
+        reports = await gather_reports(self._node, "state")
+        missing = {each for report in reports for each in report.missing}
+        services = await self.worst_first(missing, name, query, order) if limit else []
+        down = sum(not each.pickable for each in services)
+        degraded = sum(0 < each.pickable < each.instances for each in services)
+        principal = PRINCIPAL.get()
+        may_see = (
+            principal is None
+            or not principal.is_limited
+            or may_request(principal.identity, wire.CLUSTER)
+        )
+        members = self._members(reports) if may_see else []
+        quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
+        listed = services[offset : offset + limit]
+        failures = await self._first_failures(listed)
+        routing = self._visible().catalog.routing
+        splits = {
+            each.service: split_of(each.service, rule)
+            async for each in cooperatively(listed)
+            if (rule := routing(each.service))
+        }
+        is_reported = any(each.traffic for each in services)
+        with_bad_calls = sum(map(has_bad_calls, services)) if is_reported else None
+        return Overview(
+            status,
+            members,
+            quorum,
+            down,
+            degraded,
+            len(services),
+            listed,
+            failures,
+            splits,
+            with_bad_calls,
+            self._node.traffic.is_collected,
+        )
+
+    async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
+        summary = self._node.traffic.store.summary
+        return [
+            msgspec.structs.replace(each, traffic=traffic)
+            if (traffic := summary(each.service))
+            else each
+            async for each in cooperatively(services)
+        ]
+
+    async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
+        catalog, failures = self._visible().catalog, dict[str, Failure]()
+        async for each in cooperatively(services):
+            if not FAILING.isdisjoint(each.by_health):
+                async with aclosing(failures_of(catalog, each.service)) as found:
+                    if failure := await anext(found, None):
+                        failures[each.service] = failure
+        return failures
+
+    async def worst_first(
+        self, missing: set[str], name: str = "", query: Query | None = None, order: str = "health"
+    ) -> list[ServiceHealth]:
+        catalog, part = self._visible().catalog, name.lower()
+        known = dict.fromkeys([*filter(catalog.shows, sorted(missing)), *catalog.service_names()])
+        names = [each for each in known if part in each]
+        if query is not None:
+            names = await self._matching(names, query)
+        rules = self._node.catalog.routing_rules.items()
+        if active := {each for each, rule in rules if rule.rollout and rule.rollout.is_active}:
+            # The ranking is stable, so a rollout comes first among equally healthy services.
+            names.sort(key=active.__contains__, reverse=True)
+        health = self._node.observers.responses.health
+        found = [await health(each) async for each in cooperatively(names)]
+        ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
+        return [each async for each in cooperatively(ranked)]
+
+    async def _matching(self, names: list[str], query: Query) -> list[str]:
+        catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows
+        before = self._matched[1] if self._matched[0] == query else {}
+        known: dict[str, tuple[Revision | None, bool]] = {}
+        async for name in cooperatively(names):
+            revision = catalog.service_revision(name)
+            known[name] = before.get(name, (None, False))
+            if known[name][0] != revision:
+                known[name] = revision, bool(await select_rows(name, query))
+        self._matched = query, known
+        return [name for name in names if known[name][1]]
+
+    def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
+        node, by_name = self._node, {report.name: report for report in reports}
+        newest = max((report.committed for report in reports), default=0)
+        known: dict[str, tuple[str, bool]] = dict.fromkeys(
+            node.engine.status.members, ("member", True)
+        )
+        for each in node.peers.members() if node.peers else ():
+            known[each.name] = (
+                each.role if 0 <= each.last_contact_ms < _SILENT_MS else "away",
+                each.votes,
+            )
+        members: list[MemberHealth] = []
+        for name, (role, votes) in known.items():
+            if (report := by_name.get(name)) is None:
+                members.append(MemberHealth(name, role, votes))
+            else:
+                own = "candidate" if report.role == "pre" else report.role
+                members.append(
+                    MemberHealth(
+                        name,
+                        own,
+                        votes,
+                        report.round,
+                        max(0, newest - report.on_disk),
+                        report.unready_reason,
+                    )
+                )
+        return members
+
+    async def cluster(self, offset: int, limit: int) -> ClusterReport:
+        """Return the details of every node, and one page of the agents."""
+        require_request(wire.CLUSTER, "view the cluster")
+        reports = await gather_reports(self._node, "state", DETAILS)
+        agents = await agents_of(self._node)
+        return ClusterReport(
+            self._members(reports),
+            {report.name: report.details for report in reports if report.details},
+            len(agents),
+            sum(not agent.is_alive for agent in agents),
+            agents[offset : offset + limit],
+        )
+
+    async def consensus(self) -> ConsensusReport:
+        require_request(wire.CLUSTER, "view consensus events")
+        reports = await gather_reports(self._node, "agreement")
+        events = [event for report in reports for event in report.events]
+        return ConsensusReport(
+            self._members(reports), sorted(events, key=lambda event: event.time_ms)
+        )
+
+    async def graph(self) -> Graph:
+        """Return the dependency graph of the services that the principal may inspect."""
+        counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
+        shown_as = self._consumer_names()
+        for report in await gather_reports(self._node, "dependencies"):
+            for each in report.dependencies:
+                if _may_inspect(each.service):
+                    counts[shown_as(each.consumer), each.service] += each.processes
+        names = sorted({name for pair in counts for name in pair if shows(name)})
+        services = [
+            await self._node.observers.responses.health(name) async for name in cooperatively(names)
+        ]
+        figures: dict[tuple[str, str], TrafficFigures] = {}
+        async for service in cooperatively({service for _, service in counts}):
+            if window := self._node.traffic.store.window(service):
+                for row in await consumer_traffic(window, shown_as):
+                    figures[row.consumer, service] = row.current
+        edges = [Dependency(*pair, n, figures.get(pair)) for pair, n in sorted(counts.items())]
+        return Graph(edges, await self._with_traffic(services))
+
+    def _consumer_names(self) -> Callable[[str], str]:
+        """Return a function that hides the names of consumers that the principal may not see."""
+        shows = self._visible().catalog.shows
+        return lambda consumer: consumer if shows(consumer) else "?"
+
+    async def traffic(self) -> TrafficList:
+        """Return the current traffic of the services that the principal may resolve."""
+        self._require("")
+        return await traffic_list(self._node.traffic, self._visible().catalog.shows)
+
+    async def service_traffic(self, service: str) -> ServiceTraffic:
+        """Return the traffic of a service. Its consumers are shown as in ``graph``."""
+        self._node.admit("list")
+        require_request(wire.RESOLVE, "view the traffic of", service)
+        shown_as = self._consumer_names() if _may_inspect(service) else None
+        return await service_traffic(self._node.traffic, service, shown_as)
+
+    async def calls(self, service: str) -> SampledCalls:
+        if not _may_inspect(service):
+            require_request(wire.CLUSTER, "view the calls to", service)
+        reports, shows = (
+            await gather_reports(self._node, "calls", service),
+            self._visible().catalog.shows,
+        )
+        calls = [
+            call if shows(call.consumer) else msgspec.structs.replace(call, consumer="?")
+            for report in reports
+            for call in report.calls
+        ]
+        return SampledCalls(sorted(calls, key=lambda call: call.age_ms))

@@ -1,0 +1,62 @@
+"""Find the times at which versions were deployed, which the console marks on its charts."""
+
+from collections import Counter, deque
+from itertools import takewhile
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.diagnostics import PastSplit
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.diagnostics import history
+from waypost._server.runtime.chunking import cooperatively
+from waypost.model import ServiceName
+
+RELEASES_MAX: Final = 100
+"""The maximum number of deployments, and of splits. More marks would hide a chart."""
+
+
+class Deployment(msgspec.Struct, frozen=True):
+    """The arrival of the first instance of a version."""
+
+    time_ms: int
+    version: str
+
+
+class Releases(msgspec.Struct, frozen=True):
+    """The latest deployments and changes to the split of a service, newest first."""
+
+    deployments: list[Deployment]
+    splits: list[PastSplit]
+
+
+async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) -> list[Deployment]:
+    """Return the deployments after a time, or all that are still in the history, newest first.
+
+    Adding an instance of a running version is no deployment, and neither is restarting all of them.
+    """
+    since_ms = max(since_ms, history.begins_ms(catalog.history))
+    before = await history.service_at(catalog, service, since_ms)
+    versions = {
+        each.instance.id: each.instance.version async for each in cooperatively(before.records)
+    }
+    counts, last_stopped = Counter(versions.values()), ""
+    rows = takewhile(
+        lambda row: row[0] > since_ms, history.rows_of(catalog.history, service, catalog.revision)
+    )
+    changes = [row async for row in cooperatively(rows)]
+    found = deque[Deployment](maxlen=RELEASES_MAX)
+    async for time_ms, kind, row in cooperatively(reversed(changes)):
+        instance = unpack(row).instance
+        version, was_empty = instance.version, not versions
+        if kind != "down":
+            if version and not counts[version] and not (was_empty and version == last_stopped):
+                found.appendleft(Deployment(time_ms, version))
+            counts[version] += 1
+        if instance.id in versions:
+            last_stopped = versions.pop(instance.id)
+            counts[last_stopped] -= 1
+        if kind != "down":
+            versions[instance.id] = version
+    return list(found)

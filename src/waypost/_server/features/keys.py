@@ -1,0 +1,408 @@
+"""Operations on keys, lock sessions, transactions and events.
+
+The size limit of the key-value store is checked against the state that this node has applied.
+In-flight writes can exceed the limit, but only by the amount that admission control allows.
+
+The lease of a lock session is a registry session without a connection, tracked by the node that
+opened it. Other nodes forward renewals to that node, and take over the session if it is lost.
+"""
+
+import secrets
+import uuid
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from itertools import chain
+from os.path import commonprefix
+from typing import Final, assert_never
+
+from waypost._protocol.commands import (
+    Attach,
+    CheckKey,
+    CloseLockSession,
+    Command,
+    Detach,
+    DropKey,
+    FireEvent,
+    OnCheck,
+    OnNode,
+    OnService,
+    OpenLockSession,
+    Operation,
+    PutKey,
+    ReadKey,
+    Transact,
+)
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import (
+    ALIVE,
+    NodeName,
+    agent_session,
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._protocol.versions import V3
+from waypost._server.catalog.lock_sessions import (
+    LEASE_TTLS,
+    lost_check,
+    session_of,
+    unknown_lock_session,
+)
+from waypost._server.catalog.permissions import lock_session_id_of
+from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
+from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
+from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.auth.principals import PRINCIPAL, require
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.catalog_reader import nearest_check
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import pause
+from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
+from waypost.model import Attachment, Revision, validate_instance
+from waypost.model._limits import (
+    EVENT_TEXT_CHARS_MAX,
+    KEY_BYTES_MAX,
+    LOCK_SESSION_CHARS_MAX,
+    OPERATIONS_MAX,
+    PAYLOAD_BYTES_MAX,
+    TREE_KEYS_MAX,
+    VALUE_BYTES_MAX,
+)
+
+_DROPS_MAX: Final = 128
+"""The maximum number of commands in one write of a large deletion.
+
+This many keys of the maximum size fit in a log entry.
+"""
+
+
+class Full(Rejected):
+    """The key-value store has reached its size limit."""
+
+
+class KeyOperations:
+    """The key-value operations that a node exposes to its APIs."""
+
+    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
+        """Initialize the object. ``visible`` returns the read view for the current principal."""
+        self._node = node
+        self._visible = visible
+        self._write = write
+
+    # Keys
+
+    async def put(self, command: PutKey) -> tuple[Revision, bool]:
+        """Set a key. Return the revision and whether the command's conditions were met."""
+        self._validate_put(command)
+        return await self._done(command)
+
+    async def drop(self, command: DropKey) -> tuple[Revision, bool]:
+        """Delete a key or prefix. Return the revision and whether the conditions were met.
+
+        A prefix with more than ``TREE_KEYS_MAX`` keys is deleted by several writes, in key order.
+        """
+        _validate_key(command.key, may_be_empty=command.is_prefix)
+        if command.is_prefix:
+            require(command)
+            chunks = self._node.catalog.keys.chunks_under(command.key)
+            pairs = list(chain.from_iterable(chunks))
+            while len(pairs) > TREE_KEYS_MAX:
+                drops, count = _first_drops(pairs)
+                for outcome in (await self._write(drops)).outcomes:
+                    unwrap(outcome)
+                del pairs[:count]
+                await pause()
+        return await self._done(command)
+
+    async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
+        """Run the operations atomically. Read-only transactions are served from local state."""
+        self._admit(operations)
+        for operation in operations:
+            if isinstance(operation, PutKey):
+                self._validate_put(operation)
+        if all(is_read(each) for each in operations):
+            return self._node.catalog.revision, rehearse(self._node.catalog, operations)
+        puts = [each for each in operations if isinstance(each, PutKey)]
+        self._require_room(puts)
+        done = await self._write([Transact(operations)])
+        (outcome,) = done.outcomes
+        if isinstance(outcome, bytes):
+            return done.revision, decode_transacted(outcome)
+        unwrap(outcome)
+        raise AssertionError("a transaction must return an encoded result or a rejection")
+
+    def rehearse(self, operations: list[Operation]) -> Transacted:
+        """Return the result of a transaction on this node's state, without committing it."""
+        self._admit(operations)
+        return rehearse(self._node.catalog, operations)
+
+    def _admit(self, operations: list[Operation]) -> None:
+        """Raise an error if a transaction is invalid, is not permitted or covers too many keys."""
+        _validate_operations(operations)
+        require(Transact(operations))
+        covered = 0
+        for each in operations:
+            if isinstance(each, ReadKey | DropKey) and each.is_prefix:
+                covered += sum(map(len, self._node.catalog.keys.chunks_under(each.key)))
+            if covered > TREE_KEYS_MAX:
+                raise Invalid(
+                    f"The get-tree and delete-tree operations cover more than {TREE_KEYS_MAX} "
+                    "keys. Use /v1/kv with ?recurse for large prefixes.",
+                    field="operations",
+                )
+
+    # Lock sessions
+
+    async def open(self, request: OpenLockSession) -> tuple[Revision, str]:
+        """Open a lock session, and return the revision and the new session's id."""
+        texts = (request.name, request.node, *request.node_checks, *request.service_checks)
+        if sum(map(len, texts)) > LOCK_SESSION_CHARS_MAX:
+            raise Invalid(
+                f"The lock session's name, node and checks have {sum(map(len, texts))} characters "
+                f"in total, but the limit is {LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
+                field="holder",
+            )
+        lock_session_id = _new_lock_session_id()
+        commands: list[Command] = []
+        session, lease_ms, node = (
+            session_of(lock_session_id),
+            LEASE_TTLS * request.ttl_ms,
+            self._node,
+        )
+        if lease_ms:
+            commands.append(Attach(session, node.name, lease_ms, lease_ms))
+        commands.append(
+            OpenLockSession(
+                lock_session_id,
+                request.name,
+                request.node,
+                request.ttl_ms,
+                request.behavior,
+                request.lock_delay_ms,
+                await self._bound(request.node, request.node_checks),
+                await self._bound(request.node, request.service_checks),
+            )
+        )
+        done = await self._write(commands)
+        # The write has created the lease even if the lock session could not be opened. Always track
+        # the lease, because an untracked lease would never expire.
+        if lease_ms:
+            node.own_session(
+                session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
+            )
+        unwrap(done.outcomes[-1])
+        return done.revision, lock_session_id
+
+    async def _bound(self, node: NodeName, check_ids: tuple[str, ...]) -> tuple[str, ...]:
+        """Replace check ids with references to the checks that the principal means.
+
+        Raises:
+            Invalid: The node has no such check that the principal may see.
+        """
+        has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
+        alive = bound_check("", ALIVE) if has_agent and self._node.catalog.version >= V3 else ALIVE
+        if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
+            return tuple(alive if each == ALIVE else each for each in check_ids)
+        await self._node.barrier()
+        references: list[str] = []
+        for check_id in dict.fromkeys(check_ids):
+            if check_id == ALIVE:
+                references.append(alive)
+            elif (state := nearest_check(self._visible().catalog, node, check_id)) is None:
+                raise Invalid(lost_check(node, check_id).message)
+            else:
+                references.append(bound_check(state.service, check_id))
+        return tuple(references) if self._node.catalog.isolates_tenants else check_ids
+
+    async def close(self, lock_session_id: str) -> Revision:
+        """Close a lock session if it is open."""
+        done = await self._write([CloseLockSession(lock_session_id)])
+        self._node.sessions.ended(session_of(lock_session_id))
+        return done.revision
+
+    async def renew(self, lock_session_id: str) -> LockSession:
+        """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
+        require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
+        await self._node.freshness.require_majority()
+        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
+        # Another node may have opened the lock session just now. Catch up with the log, and then
+        # repeat the lookup.
+        if lock_session is None:
+            await self._node.barrier()
+            lock_session = self._open_one(lock_session_id)
+        if lock_session.ttl_ms:
+            await self._renew(lock_session)
+            self._open_one(lock_session_id)
+        return lock_session
+
+    async def _renew(self, lock_session: LockSession) -> None:
+        node, session_id = self._node, session_of(lock_session.id)
+        held = node.owned(session_id)
+        if held is not None:
+            node.sessions.renewed(held, node.clock())
+        session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
+        if session is None:
+            return
+        # A session that an older Waypost version created has a shorter lease. For such a session,
+        # skip this block, so that the code below reattaches the session with the current lease
+        # duration.
+        if session.ttl_ms == lease_ms:
+            if held is not None:
+                return
+            if session.node != node.name and node.peers is not None:
+                try:
+                    await node.peers.call_owner(session.node, session_id)
+                except (Unavailable, UnknownSession):
+                    # The owning node is unreachable or is expiring the session. This node takes
+                    # over the session below.
+                    pass
+                else:
+                    return
+        done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
+        if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
+            # The lock session was closed during the write, so remove the lease that the write
+            # created.
+            await self._write([Detach(session_id)])
+            return
+        node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
+
+    def _open_one(self, lock_session_id: str) -> LockSession:
+        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
+        if lock_session is None:
+            raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
+        return lock_session
+
+    # Events
+
+    async def fire(self, event: FireEvent) -> Revision:
+        """Publish an event."""
+        if len(event.payload) > PAYLOAD_BYTES_MAX:
+            raise Invalid(
+                f"The payload has {len(event.payload)} bytes, but the limit is "
+                f"{PAYLOAD_BYTES_MAX}. Send a reference to the data instead.",
+                field="payload",
+            )
+        for name in ("name", "node", "service", "tag"):
+            if len(getattr(event, name)) > EVENT_TEXT_CHARS_MAX:
+                raise Invalid(
+                    f"The event's {name} must not exceed {EVENT_TEXT_CHARS_MAX} characters.",
+                    field=name,
+                )
+        done = await self._write([event])
+        unwrap(done.outcomes[0])
+        return done.revision
+
+    # Helpers
+
+    async def _done(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
+        done = await self._write([command])
+        return done.revision, unwrap(done.outcomes[0]) == 1
+
+    def _validate_put(self, command: PutKey) -> None:
+        _validate_key(command.key)
+        if len(command.value) > VALUE_BYTES_MAX:
+            raise Invalid(
+                f"The value has {len(command.value)} bytes, but the limit is {VALUE_BYTES_MAX}. "
+                "Split it across several keys.",
+                field="value",
+            )
+        # Check write access first, or the error would refer to the key lookup below.
+        require(command)
+        self._require_room([command])
+        principal = PRINCIPAL.get()
+        if command.acquire and principal is not None and principal.usage is not None:
+            pair = self._node.catalog.keys.find(command.key)
+            if pair is None or not pair.holder:
+                principal.usage.take_lock(len(command.key.encode()) + PAIR_BYTES)
+
+    def _require_room(self, puts: Iterable[PutKey]) -> None:
+        """Raise ``Full`` if the writes would grow the store beyond its size limit."""
+        limit, keys = self._node.settings.keys_bytes_max, self._visible().catalog.keys
+        size, grows = self._node.catalog.keys.size, 0
+        for put in puts:
+            before = keys.find(put.key)
+            if before is None:
+                grows += len(put.key.encode()) + len(put.value) + PAIR_BYTES
+            else:
+                grows += len(put.value) - len(before.value)
+        if grows > 0 and size + grows > limit:
+            raise Full(
+                f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
+                "some keys, or restart every node with a larger --keys-max."
+            )
+
+
+def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
+    """Return one write that deletes the first of the sorted pairs, and how many it deletes.
+
+    Each command deletes the shortest prefix of a key that does not cover the first remaining key.
+    """
+    remaining = pairs[TREE_KEYS_MAX].key
+    drops, at = list[Command](), 0
+    while at < TREE_KEYS_MAX and len(drops) < _DROPS_MAX:
+        key = pairs[at].key
+        if remaining.startswith(key):
+            drops.append(DropKey(key))
+            at += 1
+        else:
+            prefix = key[: len(commonprefix((key, remaining))) + 1]  # noqa: RUF071 - not paths
+            drops.append(DropKey(prefix, is_prefix=True))
+            at = bisect_right(pairs, prefix, at, key=lambda pair: pair.key[: len(prefix)])
+    return drops, at
+
+
+def _new_lock_session_id() -> str:
+    """Generate a random lock session id that is tied to the current principal, if any."""
+    principal = PRINCIPAL.get()
+    if principal is None:
+        return str(uuid.uuid4())
+    return lock_session_id_of(principal.identity.name, secrets.token_bytes(10))
+
+
+def _validate_operations(operations: list[Operation]) -> None:
+    """Raise ``Invalid`` if there are too many operations or any operation is too large."""
+    if len(operations) > OPERATIONS_MAX:
+        raise Invalid(
+            f"The transaction has {len(operations)} operations, but the limit is "
+            f"{OPERATIONS_MAX}. Split it into several transactions.",
+            field="operations",
+        )
+    for operation in operations:
+        _validate_operation(operation)
+        validate_fields(operation)
+
+
+def _validate_operation(operation: Operation) -> None:
+    """Raise ``Invalid`` if an operation exceeds a limit."""
+    match operation:
+        case PutKey() | CheckKey():
+            _validate_key(operation.key)
+        case DropKey() | ReadKey():
+            _validate_key(operation.key, may_be_empty=operation.is_prefix)
+        case OnNode():
+            validate_node(operation.entry)
+        case OnService():
+            validate_node_name(operation.node)
+            if operation.instance is not None:
+                validate_instance(operation.instance)
+        case OnCheck():
+            validate_node_name(operation.node)
+            validate_check_id(operation.check.id)
+            if operation.verb == "set":
+                validate_check(operation.check)
+        case _:
+            assert_never(operation)
+
+
+def _validate_key(key: str, *, may_be_empty: bool = False) -> None:
+    if not key and not may_be_empty:
+        raise Invalid("The key must not be empty.", field="key")
+    if len(key.encode()) > KEY_BYTES_MAX:
+        raise Invalid(
+            f"The key has {len(key.encode())} bytes, but the limit is {KEY_BYTES_MAX}. Use a "
+            "shorter key.",
+            field="key",
+        )

@@ -1,0 +1,208 @@
+"""Set and list an operator's values for instances, and distinguish operators from providers.
+
+Consul and Eureka have one request for two purposes. An operator sends it to begin maintenance, and
+a provider sends it for itself before it stops. Only the operator's request may become an override,
+because the provider does not undo its request after a restart.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._protocol import wire
+from waypost._protocol.commands import (
+    Command,
+    OperatorValues,
+    Override,
+    OverrideField,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.identities import ANYONE, OPERATOR
+from waypost._protocol.overrides import (
+    REASON_CHARS_MAX,
+    InstanceOverride,
+    OverrideList,
+    is_maintenance,
+)
+from waypost._protocol.versions import V3
+from waypost._server.catalog.overrides import RETAINED_MS
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
+from waypost._server.registry.auth.principals import PRINCIPAL, require, require_request
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost.errors import Invalid
+from waypost.model import (
+    AS_OF_KEY,
+    NACOS_NAME_KEY,
+    NO_PORT,
+    NOTES_KEY,
+    SITE_KEY,
+    Instance,
+    InstanceKey,
+    Revision,
+    validate_instance,
+)
+
+LISTED_BYTES_MAX: Final = 1 << 20
+"""The maximum size of a list. It fits about 8,000 overrides without metadata."""
+_RESERVED_KEYS: Final = frozenset((AS_OF_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
+"""The metadata keys that hold the registry's own data, which an operator may not override."""
+
+
+class OverrideOperations:
+    """The operations on overrides that all APIs share."""
+
+    def __init__(
+        self,
+        node: Node,
+        write: Callable[[list[Command]], Awaitable[wire.Outcomes]],
+        withdraw: Callable[[Iterable[InstanceKey]], Awaitable[None]],
+        visible: Callable[[], ReadView],
+    ) -> None:
+        self._node, self._write, self._withdraw, self._visible = node, write, withdraw, visible
+
+    async def change(
+        self,
+        service: str,
+        instance_id: str,
+        values: OperatorValues,
+        reset: tuple[OverrideField, ...] = (),
+    ) -> Revision:
+        """Set an operator's values above the provider's, after removing the fields in ``reset``.
+
+        Before cluster version 3, the values last only until the instance is registered again.
+        """
+        command = Override(service, instance_id, values, reset)
+        require(command)
+        await self._node.barrier()
+        catalog = self._node.catalog
+        validate_override(catalog, command)
+        commands: list[Command] = [command]
+        if catalog.version < V3:
+            is_registered = instance_id in (catalog.service(service) or ())
+            if not is_registered and (values.weight == 0 or values.enabled is False):
+                await self._withdraw([(service, instance_id)])
+            record = self._visible().record(service, instance_id)
+            held = Register(record.instance, record.session, *catalog.declared(record))
+            commands = _direct_changes(held, command)
+        done = await self._write(commands)
+        for outcome in done.outcomes:
+            unwrap(outcome)
+        return done.revision
+
+    def is_from_operator(self, key: InstanceKey, *, looks_like_provider: bool) -> bool:
+        """Return True if the current request is from an operator, not the instance's provider.
+
+        The token decides if it can. ``looks_like_provider`` decides if there is no token, or if the
+        token both registered the instance and may operate it.
+        """
+        catalog, principal = self._node.catalog, PRINCIPAL.get()
+        if catalog.version < V3 or not _may_operate(key[0]):
+            return False
+        share = catalog.owners.owned.get(key)
+        # The catalog records no owner for the instances that an operator token registers.
+        registrant = OPERATOR if share is None else share.owner
+        is_other = principal is not None and principal.identity.name not in (registrant, ANYONE)
+        return is_other or not looks_like_provider
+
+    async def begin_maintenance(self, key: InstanceKey, reason: str) -> None:
+        """Disable an instance. A reason that is too long is truncated."""
+        await self.change(*key, OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX]))
+
+    async def end_maintenance(self, key: InstanceKey) -> None:
+        """End an instance's maintenance, if it has one.
+
+        Do nothing for a token that may only register the service. Providers often enable
+        themselves when they start, which must not undo an operator's request.
+        """
+        await self._node.barrier()
+        if self._node.catalog.overrides.values_of(key).enabled is False and _may_operate(key[0]):
+            await self.change(*key, NO_VALUES, ("enabled",))
+
+    def values_of(self, service: str, instance_id: str) -> OperatorValues:
+        """Return an operator's values for an instance, which may have been removed recently."""
+        require_request(wire.RESOLVE, "resolve", service)
+        key = service, instance_id
+        return NO_VALUES if self._left_ms(key) == 0 else self._node.catalog.overrides.values_of(key)
+
+    async def listed(self, service: str) -> OverrideList:
+        """Return the visible overrides of a service, or of all services if the name is empty."""
+        self._node.admit("list")
+        if service:
+            require_request(wire.RESOLVE, "resolve", service)
+        shows, table = self._visible().catalog.shows, self._node.catalog.overrides
+        keys = [
+            key
+            async for key in cooperatively(list(table.layers))
+            if service in ("", key[0]) and shows(key[0])
+        ]
+        overrides, size = list[InstanceOverride](), 0
+        async for key in cooperatively(await sorted_cooperatively(keys)):
+            values, left_ms = table.values_of(key), self._left_ms(key)
+            if values == NO_VALUES or left_ms == 0:
+                continue
+            override = InstanceOverride(
+                *key, values.weight, values.enabled, values.why, dict(values.meta), left_ms
+            )
+            if (size := size + len(msgspec.json.encode(override))) > LISTED_BYTES_MAX:
+                return OverrideList(overrides, has_more=True)
+            overrides.append(override)
+        return OverrideList(overrides, has_more=False)
+
+    def _left_ms(self, key: InstanceKey) -> int | None:
+        """Return the time until an override expires, or None while its instance is registered.
+
+        The result can be 0, because only the next log entry frees an expired override.
+        """
+        removed_ms = self._node.catalog.overrides.gone.get(key)
+        return None if removed_ms is None else self._node.left_ms(removed_ms + RETAINED_MS) - 1
+
+
+def validate_override(catalog: Catalog, command: Override) -> None:
+    """Raise ``Invalid`` if a value is invalid, alone or together with the instance's values."""
+    values = command.values
+    if reserved := _RESERVED_KEYS.intersection(values.meta):
+        raise Invalid(
+            f"The metadata key {min(reserved)!r} is reserved. Use another key.", field="meta"
+        )
+    if values.why and values.enabled is not False:
+        raise Invalid(
+            "Only a disabled instance has a reason. Set 'enabled' to false, or omit 'why'.",
+            field="why",
+        )
+    if len(values.why) > REASON_CHARS_MAX:
+        raise Invalid(
+            f"The reason has {len(values.why)} characters, but the limit is {REASON_CHARS_MAX}. "
+            "Shorten it.",
+            field="why",
+        )
+    record = (catalog.service(command.service) or {}).get(command.id)
+    placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
+    validate_instance(
+        overridden(Register(placeholder if record is None else record.instance), values).instance
+    )
+
+
+def _may_operate(service: str) -> bool:
+    principal = PRINCIPAL.get()
+    return principal is None or not principal.is_limited or principal.may_operate(service)
+
+
+def _direct_changes(held: Register, command: Override) -> list[Command]:
+    """Return commands that change a record directly, for cluster versions without overrides."""
+    shown, values = overridden(held, command.values), command.values
+    instance, health, why = shown.instance, shown.health, shown.why
+    if "weight" in command.reset:
+        instance = replace(instance, weight=values.weight)
+    ends_maintenance = "enabled" in command.reset and values.enabled is None and is_maintenance(why)
+    if ends_maintenance or (values.enabled and health == "draining"):
+        health, why = "passing", ""
+    register = Register(instance, held.session, health, why)
+    set_health = SetHealth(command.service, command.id, health, why)
+    return [set_health] if instance == held.instance else [register, set_health]

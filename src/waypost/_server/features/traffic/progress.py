@@ -1,0 +1,216 @@
+"""Decide when a rollout takes its next step, waits or rolls back.
+
+Every function here returns a new routing rule, and the caller writes it. The rule holds everything
+that must survive a restart. A node that starts during a rollout only has to collect new evidence.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.rollouts import RolloutStatus, VersionFigures
+from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
+from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, upper_bound_s
+from waypost._server.features.traffic.comparison import Comparison, Finding, total_of
+
+CALLS_MIN: Final = 50
+"""The number of calls that the new version must serve without an error in each step.
+
+A version that fails a fifth of its calls is very unlikely to look good for this many calls.
+"""
+WITNESS_CALLS_PER_S: Final = 5 / 60
+"""The rate of calls to the new version from which other consumers must confirm a fault.
+
+At a lower rate, a bad version would stay for minutes before they could see the fault.
+"""
+LOST_MS: Final = 60_000
+"""How long the new version may be without its healthy instances. A restart takes less time."""
+_HEARD_ALL_S: Final = 2 * REPORT_S
+"""The time after which every active consumer has reported, even if a report was delayed."""
+_PASSED: Final = "Every step passed."
+_DISPUTED: Final = (
+    "One consumer reports that the new version is worse, but the others do not. Resume the "
+    "rollout to ignore that consumer, or abort it."
+)
+
+
+def at_step(rule: RoutingRule, rollout: Rollout, step: int, now_ms: int) -> RoutingRule:
+    """Return the rule for a step. A share of 100 leaves nothing to compare, so it is final."""
+    share = rollout.steps[step]
+    shares = {old: part * (100 - share) / 100 for old, part in rollout.baseline.items()}
+    rule = replace(
+        rule,
+        shares=shares | {rollout.version: share},
+        rollout=replace(rollout, step=step, since_ms=now_ms),
+    )
+    return in_state(rule, "completed", _PASSED, now_ms) if share == 100 else rule
+
+
+def in_state(
+    rule: RoutingRule, state: RolloutState, why: str, now_ms: int, disputed_by: str = ""
+) -> RoutingRule:
+    """Return the rule with its rollout in another state. A failure restores the old shares."""
+    assert rule.rollout is not None
+    rollout = replace(rule.rollout, state=state, why=why, since_ms=now_ms, disputed_by=disputed_by)
+    if state in ("rolled_back", "aborted"):
+        rule = replace(rule, shares=rollout.baseline | {rollout.version: 0.0})
+    return replace(rule, rollout=rollout)
+
+
+class Progress:
+    """One node's observations of an active rollout."""
+
+    def __init__(self, rule: RoutingRule, now_ms: int) -> None:
+        assert rule.rollout is not None
+        self._rule, self.rollout = rule, rule.rollout
+        self._began_ms = now_ms
+        self._comparison = Comparison()
+        self._new, self._old = Counts(), Counts()
+        """The calls of the current step, which are only used for display."""
+        self._healthy_ms: int | None = None
+        """The last time at which the new version had a healthy instance."""
+        self._waiting = ""
+
+    def follow(self, rule: RoutingRule) -> None:
+        """Continue with a later rule of the same rollout."""
+        assert rule.rollout is not None
+        if rule.rollout.step != self.rollout.step:
+            self._comparison.begin_step()
+            self._new, self._old = Counts(), Counts()
+        self._comparison.forget(rule.rollout.overruled)
+        self._rule, self.rollout, self._waiting = rule, rule.rollout, ""
+
+    def add(self, identity: str, by_version: Mapping[str, Counts]) -> None:
+        """Add a consumer's report."""
+        rollout = self.rollout
+        if identity not in rollout.overruled:
+            new = by_version.get(rollout.version) or Counts()
+            old = total_of(by_version[each] for each in by_version if each in rollout.baseline)
+            self._comparison.add(identity, new, old)
+            self._new.add(new)
+            self._old.add(old)
+
+    def decide(self, now_ms: int, *, has_instance: bool) -> RoutingRule | None:
+        """Return the rule that should replace the current one, or None to keep it.
+
+        Call this method about once a second. ``has_instance`` states whether the new version has
+        a healthy instance.
+        """
+        rule, rollout, elapsed_s = self._rule, self.rollout, (now_ms - self._began_ms) / 1000
+        self._comparison.update(elapsed_s)
+        finding = self._comparison.finding()
+        if finding is not None and self._is_decisive(finding, elapsed_s):
+            return in_state(rule, "rolled_back", self._describe(finding), now_ms)
+        if has_instance:
+            self._healthy_ms = now_ms
+        if rollout.state != "running":
+            return None
+        if self._healthy_ms is not None and now_ms - self._healthy_ms >= LOST_MS:
+            why = f"Version {rollout.version} had no healthy instance for {LOST_MS // 1000} s."
+            return in_state(rule, "rolled_back", why, now_ms)
+        accuser = None if finding is None else finding.only_identity
+        if accuser and self._comparison.compared(without=accuser) >= CALLS_MIN:
+            return in_state(rule, "paused", _DISPUTED, now_ms, accuser)
+        is_held = now_ms - rollout.since_ms >= rollout.hold_ms
+        self._waiting = self._obstacle(finding, elapsed_s, has_instance, is_held)
+        if self._waiting or not is_held:
+            return None
+        if rollout.step + 1 == len(rollout.steps):
+            return in_state(rule, "completed", _PASSED, now_ms)
+        return at_step(rule, rollout, rollout.step + 1, now_ms)
+
+    def status(self, service: str, now_ms: int) -> RolloutStatus:
+        """Return the rollout with the figures of its current step."""
+        return replace(
+            status_of(service, self._rule, now_ms),
+            waiting=self._waiting,
+            new=_figures(self._new),
+            old=_figures(self._old),
+        )
+
+    def _is_decisive(self, finding: Finding, elapsed_s: float) -> bool:
+        """Return True if several identities support a finding, or no other one can test it."""
+        if finding.only_identity is None:
+            return True
+        if elapsed_s < _HEARD_ALL_S:
+            return False
+        others_per_s = self._comparison.calls(without=finding.only_identity) / elapsed_s
+        return others_per_s * self.rollout.steps[self.rollout.step] / 100 < WITNESS_CALLS_PER_S
+
+    def _obstacle(
+        self, finding: Finding | None, elapsed_s: float, has_instance: bool, is_held: bool
+    ) -> str:
+        """Return the reason why the next step cannot begin, apart from the hold time, or ""."""
+        version, compared = self.rollout.version, self._comparison.compared()
+        if not has_instance:
+            return f"Version {version} has no healthy instance."
+        if finding is not None:
+            return f"One consumer reports that {version} is worse. Checking whether others agree."
+        if not self._comparison.calls() and elapsed_s >= _HEARD_ALL_S:
+            return "No consumer reports traffic. Only Waypost's Python clients send reports."
+        if not is_held:
+            return ""
+        if self._new.requests >= CALLS_MIN and not self._old.requests:
+            return f"The old version receives no calls, so {version} cannot be compared with it."
+        if compared < CALLS_MIN <= self._new.errors:
+            return f"Both versions fail most calls, so {version} cannot be compared yet."
+        if compared < CALLS_MIN:
+            return f"Too little traffic: {version} has served {compared} of {CALLS_MIN} calls."
+        if self._comparison.is_doubtful:
+            return f"Version {version} may be worse. Waiting for more calls."
+        return ""
+
+    def _describe(self, finding: Finding) -> str:
+        new, old = _figures(self._new), _figures(self._old)
+        version = self.rollout.version
+        if finding.signal == "errors":
+            return (
+                f"Version {version} fails more often than the old version. In this step, "
+                f"{new.errors:,} of its {new.requests:,} calls failed, against {old.errors:,} of "
+                f"{old.requests:,}."
+            )
+        if finding.signal == "client_errors":
+            return (
+                f"Version {version} returns many more client errors, such as 404, than the old "
+                f"version. In this step, it did so for {self._new.client_errors:,} of "
+                f"{new.requests:,} calls, against {self._old.client_errors:,} of {old.requests:,}."
+            )
+        if finding.signal == "overdue":
+            return (
+                f"Version {version} hangs more often than the old version. In this step, "
+                f"{self._new.overdue:,} of its calls had no response after {OVERDUE_S} s, against "
+                f"{self._old.overdue:,}."
+            )
+        why = f"Version {version} is slower than the old version."
+        if new.p90_ms is None or old.p90_ms is None:
+            return why
+        return f"{why} In this step, its p90 was {new.p90_ms:,g} ms, against {old.p90_ms:,g} ms."
+
+
+def status_of(service: str, rule: RoutingRule, now_ms: int) -> RolloutStatus:
+    """Return the status of a rule's rollout, without the figures that only ``Progress`` has."""
+    rollout = rule.rollout
+    assert rollout is not None
+    held_ms = max(0, now_ms - rollout.since_ms)  # The writer's clock may be ahead.
+    return RolloutStatus(
+        service=service,
+        version=rollout.version,
+        state=rollout.state,
+        why=rollout.why,
+        steps=rollout.steps,
+        step=rollout.step,
+        shares=rule.shares,
+        started_ms=rollout.started_ms,
+        hold_ms=rollout.hold_ms,
+        hold_left_ms=max(0, rollout.hold_ms - held_ms) if rollout.state == "running" else 0,
+        disputed_by=rollout.disputed_by,
+    )
+
+
+def _figures(counts: Counts) -> VersionFigures:
+    buckets = counts.quantile_bucket(0.5), counts.quantile_bucket(0.9)
+    p50_ms, p90_ms = (
+        None if each is None else float(f"{upper_bound_s(each) * 1000:.2g}") for each in buckets
+    )
+    return VersionFigures(counts.requests, counts.errors, p50_ms, p90_ms)

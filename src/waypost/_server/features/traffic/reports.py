@@ -1,0 +1,274 @@
+"""Validates traffic reports, and relays them so that every node knows the traffic of all clients.
+
+Reports are not written to the log, because losing some does no harm. The more reports arrive, the
+less often clients are asked to send them, which bounds the share of the node's CPU time.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.traffic import (
+    BUCKETS,
+    REPORT_S,
+    ROWS_PER_REPORT_MAX,
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+)
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
+from waypost._server.runtime.chunking import at_once, cooperatively, in_slices
+from waypost.errors import Invalid, Overloaded
+from waypost.model import ServiceName
+
+ROWS_PER_S: Final = 4_000
+"""The rate of reported instances above which clients report less often. It takes 4% of a core."""
+ROWS_PER_SLOT_MAX: Final = 360_000
+"""The number of rows from a node's own clients above which it rejects the busiest identities.
+
+The limit protects the peers from clients that ignore the interval. It allows 20,000 clients with
+a few instances each.
+"""
+INTERVAL_S_MAX: Final = 15.0
+"""The longest interval between reports, so that a rollout still sees a failure soon."""
+RELAY_S: Final = 0.5
+"""How long reports are collected before they are relayed in one message."""
+_ROWS_PER_FRAME: Final = 15
+"""The number of rows that take as long to process as an empty report."""
+_BUCKETS_PER_ROW: Final = 12
+"""The number of buckets that take as long to process as an empty row."""
+_RELAYED_ROWS_MAX: Final = 2_000
+"""The number of rows at which reports are relayed at once, which keeps the messages small."""
+_LATE_S: Final = 2.0
+"""How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
+_REQUESTS_MAX: Final = 10**8
+"""The most attempts on one instance in one report. No process is nearly that fast."""
+
+OnCounts = Callable[[str, ServiceName, dict[str, Counts]], None]
+"""A callback that receives an identity, a service and the attempts by version.
+
+The counts are uncapped, exclude pinned calls, and must not be changed. The identity is "" for a
+client without a token.
+"""
+
+
+class _Relayed(msgspec.Struct, array_like=True, gc=False):
+    identity: str
+    received_s: float
+    report: TrafficReport
+
+
+_decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[_Relayed]]).decode
+
+
+class Traffic:
+    """Receives the traffic reports of this node's clients and of its peers."""
+
+    def __init__(
+        self,
+        catalog: Callable[[], Catalog],
+        clock: Callable[[], int],
+        wall_ms: Callable[[], int],
+        *,
+        is_collected: bool,
+    ) -> None:
+        self.is_collected = is_collected
+        self.on_counts: list[OnCounts] = []
+        """Callbacks that run for every service in every report of the cluster."""
+        self.relay: Callable[[bytes], None] | None = None
+        """The callback that sends reports to the peers, which pass them to ``take_relayed``."""
+        self.shortest_s = REPORT_S
+        """The interval between a client's reports while the node is not busy."""
+        self._catalog, self._clock, self._wall_ms = catalog, clock, wall_ms
+        # Start from the wall clock, so that the slots of all nodes begin at the same times.
+        self._offset_s = wall_ms() / 1000 - clock() / 1e9
+        self.store = TrafficStore(self._now_s())
+        self.since_ms = wall_ms()
+        self._slowed_s = self._wait_s = 0.0
+        self._rows, self._paced_s = 0, self._now_s()
+        self._own_slot, self._own_rows, self._rows_by_identity = 0, 0, Counter[str]()
+        self._unrelayed: list[_Relayed] = []
+        self._unrelayed_rows = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._closing: asyncio.Task[None] | None = None
+
+    def _now_s(self) -> float:
+        return self._clock() / 1e9 + self._offset_s
+
+    @property
+    def interval_ms(self) -> int:
+        """The time until a client's next report, or 0 if this node accepts no reports."""
+        return round(max(self.shortest_s, self._slowed_s) * 1000) if self.is_collected else 0
+
+    def unix_ms(self, slot: int) -> int:
+        """Return the time at which a slot begins, even if the wall clock has been set since."""
+        return (slot * SLOT_S + round(self._wall_ms() / 1000 - self._now_s())) * 1000
+
+    def report(self, identity: str, report: TrafficReport) -> None:
+        """Record a client's report, which has passed ``validate_report``, and relay it."""
+        if not self.is_collected:
+            return
+        known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
+        report.services = {name: rows for name, rows in known.items() if rows}
+        now_s = self._now_s()
+        self._admit(identity, report, now_s)
+        size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
+        self._own_rows += size
+        self._rows_by_identity[identity] += size
+        if self.relay is not None and report.services:
+            self._unrelayed.append(_Relayed(identity, now_s, report))
+            self._unrelayed_rows += size
+            if self._unrelayed_rows >= _RELAYED_ROWS_MAX:
+                self._relay()
+            elif self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(RELAY_S, self._relay)
+
+    def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
+        by_identity = self._rows_by_identity
+        if (slot := int(now_s // SLOT_S)) != self._own_slot:
+            self._own_slot, self._own_rows = slot, 0
+            by_identity.clear()
+        if min(self._own_rows, by_identity[identity] * len(by_identity)) > ROWS_PER_SLOT_MAX:
+            for name in report.services:
+                self.store.note_dropped(name, now_s)
+            raise Overloaded(
+                "The clients of this identity send too many traffic reports. Discard this report, "
+                "and follow the interval in the responses."
+            )
+
+    def _known_rows(self, name: ServiceName, rows: list[InstanceCounts]) -> list[InstanceCounts]:
+        """Drop the rows of unknown versions, and clear the ids of unknown instances.
+
+        A version stays known after its instances are gone, because they may have crashed.
+        """
+        records, stored = self._catalog().service(name) or {}, self.store.services.get(name)
+        versions = stored.versions if stored else ()
+        known: list[InstanceCounts] = []
+        for row in rows:
+            if row.id not in records:
+                row.id = ""
+            if row.version in versions or (
+                row.id and records[row.id].instance.version == row.version
+            ):
+                known.append(row)
+        return known
+
+    async def take_relayed(self, _: int, body: bytes) -> bytes:
+        """Record the reports that a peer has received."""
+        return await self._take(*_decode_relayed(body))
+
+    async def take_from_client(self, body: bytes) -> bytes:
+        """Validate the reports that a node without peer links has sent, and then record them.
+
+        Such a node connects as a client. In an open registry, any client can send this request.
+        """
+        try:
+            sent_s, reports = _decode_relayed(body)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise Invalid(f"The reports are malformed ({error}). Only nodes relay them.") from None
+        async for each in cooperatively(reports):
+            validate_report(each.report)
+            validate_fields(each)
+            if not 0 <= sent_s - each.received_s <= INTERVAL_S_MAX:
+                raise Invalid("A report is too old. Relay each report as soon as it arrives.")
+        return await self._take(sent_s, reports)
+
+    async def _take(self, sent_s: float, reports: list[_Relayed]) -> bytes:
+        now_s = self._now_s()
+        async for each in cooperatively(reports if self.is_collected else []):
+            reporter = Reporter(each.identity, each.report.consumer, is_own=False)
+            self._add(reporter, each.report, now_s - (sent_s - each.received_s))
+        return b""
+
+    def _add(self, reporter: Reporter, report: TrafficReport, ended_s: float) -> int:
+        """Store a report and notify the callbacks. Return the cost of the report, in rows."""
+        period, size = (ended_s - max(report.period_ms, 1) / 1000, ended_s), _ROWS_PER_FRAME
+        for name, rows in report.services.items():
+            if not rows:
+                continue
+            by_version, has_pinned = _by_version(rows), False
+            for row in rows:
+                has_pinned |= row.is_pinned
+                size += 1 + len(row.counts.latency) // _BUCKETS_PER_ROW
+            self.store.add(reporter, name, rows, by_version, period)
+            if has_pinned:
+                by_version = _by_version([row for row in rows if not row.is_pinned])
+            for callback in self.on_counts:
+                callback(reporter.identity, name, by_version)
+            size += 2 * len(by_version)
+        self._rows += size
+        return size
+
+    def _relay(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        reports, self._unrelayed, self._unrelayed_rows, self._timer = self._unrelayed, [], 0, None
+        if reports and self.relay is not None:
+            self.relay(msgspec.msgpack.encode((self._now_s(), reports)))
+
+    def tick(self) -> None:
+        """Adjust the interval between reports, and start closing the slots that are complete."""
+        now_s, interval_s = self._now_s(), max(self.shortest_s, self._slowed_s)
+        if now_s - self._paced_s >= 2 * interval_s:
+            load = self._rows / (now_s - self._paced_s) / ROWS_PER_S
+            self._slowed_s = min(interval_s * load, INTERVAL_S_MAX)
+            self._rows, self._paced_s, self._wait_s = 0, now_s, interval_s
+        # Clients learn a new interval with their next report, so the previous one still counts.
+        complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
+        is_closing = self._closing is not None and not self._closing.done()
+        if complete_s >= (self.store.end + 1) * SLOT_S and not is_closing:
+            steps = self.store.close_until(complete_s)
+            if self.store.services:
+                self._closing = asyncio.create_task(in_slices(steps))
+            else:
+                at_once(steps)
+
+    def close(self) -> None:
+        """Relay the remaining reports, and stop working."""
+        self._relay()
+        self.relay = None
+        if self._closing is not None:
+            self._closing.cancel()
+
+
+def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
+    totals: dict[str, Counts] = {}
+    for row in rows:
+        (totals.get(row.version) or totals.setdefault(row.version, Counts())).add(row.counts)
+    return totals
+
+
+def validate_report(report: TrafficReport) -> None:
+    """Raise ``Invalid`` if a report is too large or its numbers are inconsistent."""
+    count = sum(len(rows) or 1 for rows in report.services.values())
+    if count > ROWS_PER_REPORT_MAX:
+        raise Invalid(
+            f"The report has {count} instances. Send at most {ROWS_PER_REPORT_MAX} per frame.",
+            field="services",
+        )
+    if not 0 <= report.period_ms < 2**32:
+        raise Invalid(
+            f"The period is {report.period_ms} ms. Send the time since the first attempt.",
+            field="period_ms",
+        )
+    for rows in report.services.values():
+        for row in rows:
+            counts = row.counts
+            left = counts.requests - counts.errors
+            for bucket, attempts in counts.latency.items():
+                left -= attempts if 0 <= bucket < BUCKETS and attempts > 0 else _REQUESTS_MAX + 1
+            if (
+                min(left, counts.errors, counts.client_errors, counts.overdue) < 0
+                or counts.errors + counts.client_errors > counts.requests
+                or not 0 < counts.requests + counts.overdue <= _REQUESTS_MAX
+            ):
+                raise Invalid(
+                    f"The counts are inconsistent. Report 1 to {_REQUESTS_MAX} requests, which "
+                    f"include the errors and the attempts in the buckets 0 to {BUCKETS - 1}.",
+                    field="counts",
+                )

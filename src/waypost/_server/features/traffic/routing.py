@@ -1,0 +1,82 @@
+"""Read, set and remove the routing rules of services."""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.commands import SetRouting
+from waypost._protocol.routing import RoutingRule, Split, SplitList, split_of, validate_rule
+from waypost._server.features.checks.checks import Write
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost.errors import Invalid
+from waypost.model import Revision, validate_service
+
+LISTED_BYTES_MAX: Final = 1 << 20
+"""The maximum size of a list. It fits about 8,000 splits without rollouts."""
+
+
+class RoutingOperations:
+    """The operations on routing rules that all APIs share."""
+
+    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
+        self._node, self._write, self._visible = node, write, visible
+
+    def get(self, service: str) -> RoutingRule | None:
+        """Return a service's rule as this node knows it, or raise ``Denied``."""
+        return self._visible().catalog.routing(service)
+
+    async def listed(self, service: str = "") -> SplitList:
+        """Return the split of a service, or all visible splits if the name is empty."""
+        self._node.admit("list")
+        names = (
+            [service]
+            if service
+            else await sorted_cooperatively(list(self._node.catalog.routing_rules))
+        )
+        catalog, splits, size = self._visible().catalog, list[Split](), 0
+        async for name in cooperatively(names):
+            if (service or catalog.shows(name)) and (rule := catalog.routing(name)) is not None:
+                split = split_of(name, rule)
+                if (size := size + len(msgspec.json.encode(split))) > LISTED_BYTES_MAX:
+                    return SplitList(splits, has_more=True)
+                splits.append(split)
+        return SplitList(splits, has_more=False)
+
+    async def set_split(
+        self, service: str, shares: Mapping[str, float], *, allows_pinning: bool = False
+    ) -> Revision:
+        """Replace a service's rule, or raise ``Rejected`` if its rollout is active."""
+        return await self.write(service, RoutingRule(dict(shares), allows_pinning))
+
+    async def clear(self, service: str) -> Revision:
+        """Remove a service's rule if it has one, or raise ``Rejected`` if its rollout is active."""
+        return await self.write(service, None)
+
+    async def write(
+        self, service: str, rule: RoutingRule | None, cas: Revision | None = None
+    ) -> Revision:
+        """Store or remove a rule for the current principal, or for the node if there is none.
+
+        Raises:
+            Invalid: The rule is malformed.
+            Rejected: A condition of ``SetRouting`` does not hold, or a quota is exceeded.
+        """
+        command = SetRouting(validate_service(service), rule and validate_rule(rule), cas)
+        done = await self._write([command])
+        unwrap(done.outcomes[0])
+        return done.revision
+
+
+def validate_split(command: SetRouting) -> None:
+    """Raise ``Invalid`` unless a native client may send this command."""
+    if command.cas is not None or (command.rule is not None and command.rule.rollout is not None):
+        raise Invalid(
+            "A client can only set or remove shares. Omit 'rollout' and 'cas'.",
+            field="rule",
+        )
+    if command.rule is not None:
+        validate_rule(command.rule)

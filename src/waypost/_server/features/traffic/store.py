@@ -1,0 +1,416 @@
+"""The traffic of the last hour, in time slots and with bounded memory.
+
+A report is divided among the slots that its period overlaps. A slot is *closed* once all reports
+for it are due, and only closed slots are read. Rates therefore depend neither on the time at which
+a consumer reports, nor on the time at which they are read.
+
+Closing a slot applies the caps of ``majority``, and appends a point to the series of the service
+and of each version. The last few slots also keep their sums by instance and consumer.
+
+Every limit favors the identities that use the least memory, and marks the results as partial.
+"""
+
+from array import array
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from math import floor, isnan, nan
+from typing import Final, NamedTuple, TypeVar
+
+from waypost._protocol.diagnostics import TrafficSeries, TrafficSummary
+from waypost._protocol.traffic import Counts, InstanceCounts
+from waypost._server.features.traffic.majority import AGREED, Verdict, compare
+from waypost._server.features.traffic.sums import Sums, rounded, total_of
+from waypost._server.runtime.chunking import Steps
+from waypost.model import InstanceId, ServiceName
+
+SLOT_S: Final = 10
+"""The resolution of the series. A slot usually covers two reports of each consumer."""
+SLOTS: Final = 360
+"""The length of the series, which is one hour."""
+WINDOW_SLOTS: Final = 3
+"""The number of slots behind the current figures, which is enough for a steady p99."""
+SPARKLINE_SLOTS: Final = 30
+"""The length of the series in a summary, which is five minutes."""
+SERIES_MAX: Final = 10_000
+"""The maximum number of series, which take 6 KB each. A service has one, plus one per version."""
+VERSIONS_MAX: Final = 16
+"""The maximum number of versions per service, which allows a deployment every four minutes."""
+ROWS_MAX: Final = 20_000
+"""The maximum number of sums per slot by version, and separately by instance or consumer.
+
+Each half takes up to 10 MB.
+"""
+CONSUMERS_MAX: Final = 1_000
+"""The maximum number of consumers of a service per slot, which keeps a response small."""
+_FIELDS: Final = 4
+_NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
+_K = TypeVar("_K")
+
+
+class Series:
+    """The attempts, errors, p50 and p99 of each slot."""
+
+    __slots__ = ("_end", "_points", "last", "own")
+
+    def __init__(self, slot: int) -> None:
+        self.last = slot
+        """The latest slot with a report, which may still be open."""
+        self.own = Counts()
+        """All attempts that this node's own clients have reported."""
+        self._points = array("f")
+        self._end = 0
+
+    def append(self, slot: int, sums: Sums) -> None:
+        if self._points:
+            self._points += _NO_POINT * min(slot - self._end, SLOTS)
+        p50_ms, p99_ms = sums.quantile_ms(0.5), sums.quantile_ms(0.99)
+        self._points.extend((sums.requests, sums.errors, p50_ms or nan, p99_ms or nan))
+        del self._points[: -SLOTS * _FIELDS]
+        self._end = slot + 1
+
+    def read(self, start: int, end: int) -> TrafficSeries:
+        """Return the points of the slots from ``start`` up to, but excluding, ``end``."""
+        series = TrafficSeries([], [], [], [])
+        for slot in range(start, end):
+            at = len(self._points) - (self._end - slot) * _FIELDS
+            point = self._points[at : at + _FIELDS] if at >= 0 else None
+            requests, errors, p50_ms, p99_ms = point or _NO_POINT
+            series.rate.append(rounded(requests / SLOT_S) if requests else None)
+            series.error_rate.append(rounded(errors / requests) if requests else None)
+            series.p50_ms.append(None if isnan(p50_ms) else rounded(p50_ms))
+            series.p99_ms.append(None if isnan(p99_ms) else rounded(p99_ms))
+        return series
+
+
+class ServiceSlot:
+    """The attempts on one service during one slot."""
+
+    __slots__ = ("began_s", "capped", "consumers", "instances", "is_disputed", "is_partial",
+                 "reported", "versions")  # fmt: skip
+
+    def __init__(self, began_s: float) -> None:
+        self.began_s = began_s
+        self.reported: dict[tuple[str, str], Sums] = {}
+        """The sums by version and identity. Closing the slot replaces them with ``versions``."""
+        self.versions: dict[str, Sums] = {}
+        self.instances: dict[tuple[InstanceId, str], Sums] = {}
+        """The sums by instance and version, of the reports that begin in this slot.
+
+        The id is "" for instances that are not registered.
+        """
+        self.consumers: dict[tuple[str, str], Sums] = {}
+        """The uncapped sums by consumer and identity."""
+        self.capped: set[str] = set()
+        self.is_disputed = self.is_partial = False
+
+
+class Window(NamedTuple):
+    """The latest closed slots of a service, and the time that they cover."""
+
+    slots: list[ServiceSlot]
+    seconds: float
+
+
+class StoredService:
+    """The series and the latest slots of one service."""
+
+    __slots__ = ("owner", "recent", "summary", "total", "verdict", "versions")
+
+    def __init__(self, owner: str, slot: int) -> None:
+        self.owner = owner
+        """The identity that reported first, to whose share of the memory the series count."""
+        self.total = Series(slot)
+        self.versions: dict[str, Series] = {}
+        self.recent: dict[int, ServiceSlot] = {}
+        self.verdict: Verdict = AGREED
+        """The latest verdict. It applies to the instances, whose sums do not name identities."""
+        self.summary: tuple[int, TrafficSummary | None] = (0, None)
+
+
+class _Rows:
+    """A limit on the sums of a slot. Its second half is for identities with few sums."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._by_identity = Counter[str]()
+
+    def create(self, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
+        if 2 * self._count >= ROWS_MAX:
+            share = ROWS_MAX / 2 / (len(self._by_identity) + 1)
+            if self._count >= ROWS_MAX or self._by_identity[identity] >= share:
+                return None
+        self._count += 1
+        self._by_identity[identity] += 1
+        return table.setdefault(key, Sums())
+
+
+class _OpenSlot:
+    def __init__(self) -> None:
+        self.services: dict[ServiceName, ServiceSlot] = {}
+        self.version_rows, self.detail_rows = _Rows(), _Rows()
+
+
+class Reporter(NamedTuple):
+    """The origin of a report."""
+
+    identity: str
+    consumer: str
+    is_own: bool
+    """Whether the client is connected to this node."""
+
+
+class TrafficStore:
+    """The traffic of all services. Times are in seconds, on a clock that never jumps."""
+
+    def __init__(self, now_s: float) -> None:
+        self.services: dict[ServiceName, StoredService] = {}
+        self.end = floor(now_s / SLOT_S)
+        """The slot that follows the last one that can be read."""
+        self.dropped_at = -SLOTS
+        """The latest slot in which a series was evicted, or a series or a report was refused."""
+        self._first_open = self.end
+        self._open = defaultdict[int, _OpenSlot](_OpenSlot)
+        self._owned = defaultdict[str, dict[ServiceName, None]](dict)
+        """The services of each owner, starting with the one that was reported longest ago."""
+        self._series = 0
+
+    def add(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        rows: list[InstanceCounts],
+        by_version: dict[str, Counts],
+        period: tuple[float, float],
+    ) -> None:
+        """Add a validated report. The part of its period that lies in closed slots is dropped."""
+        began_s, ended_s = period
+        latest = floor(ended_s / SLOT_S)
+        service = self._service(name, reporter.identity, latest)
+        if service is None:
+            return
+        for version, counts in by_version.items():
+            if (series := self._version(service, version, latest)) and reporter.is_own:
+                series.own.add(counts)
+        for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
+            from_s, to_s = max(began_s, number * SLOT_S), min(ended_s, (number + 1) * SLOT_S)
+            if to_s <= from_s:
+                continue
+            share, opened = (to_s - from_s) / (ended_s - began_s), self._open[number]
+            slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
+            slot.began_s = min(slot.began_s, from_s)
+            slot.is_partial |= not by_version.keys() <= service.versions.keys()
+            _add_totals(opened, slot, reporter, by_version, share)
+            if not slot.reported:  # The service may have no figures to mark as partial.
+                self.dropped_at = max(self.dropped_at, number)
+            if rows:  # Dividing the instances among the slots would double the cost of a report.
+                share = (ended_s - from_s) / (ended_s - began_s)
+                weight = service.verdict.weights.get(reporter.identity, 1.0)
+                latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
+                shares = share * weight, share * latency_weight
+                _add_instances(opened, slot, reporter.identity, rows, shares)
+                rows = []
+
+    def note_dropped(self, name: ServiceName, now_s: float) -> None:
+        """Mark the figures of a service as partial, because a report was not stored."""
+        self.dropped_at = number = floor(now_s / SLOT_S)
+        if name in self.services:
+            self._open[number].services.setdefault(name, ServiceSlot(now_s)).is_partial = True
+
+    def _service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
+        service = self.services.get(name)
+        if service is None:
+            if not self._make_room(identity, 2):
+                return None
+            service = self.services[name] = StoredService(identity, slot)
+            self._series += 1
+        owned = self._owned[service.owner]
+        owned.pop(name, None)
+        owned[name] = None
+        service.total.last = max(service.total.last, slot)
+        return service
+
+    def _version(self, service: StoredService, version: str, slot: int) -> Series | None:
+        versions = service.versions
+        if version not in versions:
+            if len(versions) >= VERSIONS_MAX:
+                oldest = min(versions, key=lambda each: versions[each].last)
+                if not self._is_idle(versions[oldest]):
+                    return None
+                del versions[oldest]
+                self._series -= 1
+            elif not self._make_room(service.owner, 1):
+                return None
+            versions[version] = Series(slot)
+            self._series += 1
+        series = versions[version]
+        series.last = max(series.last, slot)
+        return series
+
+    def _is_idle(self, series: Series) -> bool:
+        return series.last < self.end - WINDOW_SLOTS
+
+    def _make_room(self, identity: str, count: int) -> bool:
+        """Evict a service of the identity that has the most, if the store is full."""
+        if self._series + count <= SERIES_MAX:
+            return True
+        self.dropped_at = max(self.dropped_at, self.end)
+        largest = max(self._owned.values(), key=len)
+        name = next(iter(largest))
+        is_smaller = len(self._owned.get(identity, ())) + 1 < len(largest)
+        if is_smaller or self._is_idle(self.services[name].total):
+            self._remove(name)
+        return self._series + count <= SERIES_MAX
+
+    def _remove(self, name: ServiceName) -> None:
+        service = self.services.pop(name)
+        self._series -= 1 + len(service.versions)
+        del self._owned[service.owner][name]
+        if not self._owned[service.owner]:
+            del self._owned[service.owner]
+        for opened in self._open.values():
+            opened.services.pop(name, None)
+
+    def close_until(self, complete_s: float) -> Steps[None]:
+        """Close the slots that end by ``complete_s``, and remove the data that has expired."""
+        end = self._first_open = max(self._first_open, floor(complete_s / SLOT_S))
+        for number in sorted(each for each in self._open if each < end):
+            for name, slot in self._open.pop(number).services.items():
+                if (service := self.services.get(name)) is not None:
+                    yield from _close(service, number, slot)
+        self.end = end
+        for name in list(self.services):
+            if (service := self.services.get(name)) is not None:
+                self._expire(name, service)
+            yield
+
+    def _expire(self, name: ServiceName, service: StoredService) -> None:
+        if service.total.last < self.end - SLOTS:
+            self._remove(name)
+            return
+        for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
+            del service.recent[number]
+        if not service.recent:
+            service.verdict = AGREED
+        for version, series in list(service.versions.items()):
+            if series.last < self.end - SLOTS:
+                del service.versions[version]
+                self._series -= 1
+
+    def window(self, name: ServiceName) -> Window | None:
+        """Return the slots behind a service's current figures, or None if there is no traffic."""
+        service, start = self.services.get(name), self.end - WINDOW_SLOTS
+        if service is None:
+            return None
+        slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
+        if not any(slot.versions for slot in slots):
+            return None
+        # Traffic that has just begun is not averaged over the time before it began.
+        has_begun = not any(service.total.read(start - SPARKLINE_SLOTS, start).rate)
+        began_s = slots[0].began_s if has_begun else start * SLOT_S
+        return Window(slots, max(self.end * SLOT_S - began_s, 1.0))
+
+    def summary(self, name: ServiceName) -> TrafficSummary | None:
+        """Return a service's current figures, or None if there is no traffic."""
+        service = self.services.get(name)
+        if service is None:
+            return None
+        if service.summary[0] != self.end:
+            summary, window = None, self.window(name)
+            if window is not None:
+                slots = window.slots
+                total = total_of(sums for slot in slots for sums in slot.versions.values())
+                recent = service.total.read(self.end - SPARKLINE_SLOTS, self.end)
+                figures = total.figures(window.seconds)
+                summary = TrafficSummary(
+                    figures.rate,
+                    figures.error_rate,
+                    figures.p50_ms,
+                    figures.p99_ms,
+                    figures.requests,
+                    figures.errors,
+                    figures.overdue,
+                    recent.rate,
+                    any(slot.is_disputed for slot in slots),
+                    any(slot.is_partial for slot in slots),
+                )
+            service.summary = self.end, summary
+        return service.summary[1]
+
+    def is_disputed(self, name: ServiceName) -> bool:
+        """Return True if the identities disagreed about a service in one of its latest slots."""
+        service = self.services.get(name)
+        return service is not None and any(slot.is_disputed for slot in service.recent.values())
+
+    def own_counts(self) -> Iterator[tuple[ServiceName, str, Counts]]:
+        """Yield the attempts of this node's own clients by service and version."""
+        for name, service in list(self.services.items()):
+            for version, series in list(service.versions.items()):
+                yield name, version, series.own
+
+
+def _add_totals(
+    opened: _OpenSlot,
+    slot: ServiceSlot,
+    reporter: Reporter,
+    by_version: dict[str, Counts],
+    share: float,
+) -> None:
+    identity, key = reporter.identity, (reporter.consumer, reporter.identity)
+    consumer = slot.consumers.get(key)
+    if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
+        consumer = opened.detail_rows.create(slot.consumers, key, identity)
+    for version, counts in by_version.items():
+        key = version, identity
+        sums = slot.reported.get(key) or opened.version_rows.create(slot.reported, key, identity)
+        for each in (sums, consumer):
+            if each is None:
+                slot.is_partial = True
+            else:
+                each.add_counts(counts, share, share)
+
+
+def _add_instances(
+    opened: _OpenSlot,
+    slot: ServiceSlot,
+    identity: str,
+    rows: list[InstanceCounts],
+    shares: tuple[float, float],
+) -> None:
+    instances = slot.instances
+    for row in rows:
+        key = row.id, row.version
+        if sums := instances.get(key) or opened.detail_rows.create(instances, key, identity):
+            sums.add_counts(row.counts, *shares)
+        else:
+            slot.is_partial = True
+
+
+def _close(service: StoredService, number: int, slot: ServiceSlot) -> Steps[None]:
+    """Apply the caps to a slot, and append it to the series."""
+    parts, totals = defaultdict[str, list[Sums]](list), dict[str, Sums]()
+    for (_, identity), sums in slot.reported.items():
+        parts[identity].append(sums)
+    for identity, some in parts.items():
+        totals[identity] = total_of(some)
+        yield
+    verdicts = [(yield from compare(totals))]
+    service.verdict = verdicts[0]
+    by_version = defaultdict[str, dict[str, Sums]](dict)
+    for (version, identity), sums in slot.reported.items():
+        by_version[version][identity] = service.verdict.apply(identity, sums)
+    for version, by_identity in by_version.items():
+        # An identity can agree on the service as a whole, and still blame one version.
+        verdict = (yield from compare(by_identity)) if len(by_version) > 1 else AGREED
+        verdicts.append(verdict)
+        total = Sums()
+        for identity, sums in by_identity.items():
+            total = total_of((total, verdict.apply(identity, sums)))
+            yield
+        slot.versions[version] = total
+        if (series := service.versions.get(version)) is not None:
+            series.append(number, total)
+    slot.reported = {}
+    slot.capped = {identity for verdict in verdicts for identity in verdict.latency_weights}
+    slot.is_disputed = any(verdict.is_disputed for verdict in verdicts)
+    service.total.append(number, total_of(slot.versions.values()))
+    service.recent[number] = slot

@@ -1,0 +1,139 @@
+"""Split long-running work into chunks, so that the event loop can serve other requests.
+
+These helpers share the time budget in ``scheduler``, so any of them may yield after a single item.
+The catalog may change between chunks. A long response therefore reports the catalog revision from
+when the response was started. All data in the response is at least as recent as that revision.
+"""
+
+import heapq
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+from waypost._protocol.queries import select
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
+from waypost.model import Query
+
+CHUNK_BYTES: Final = 65_536
+"""The target size of a response chunk. It matches asyncio's default write buffer limit."""
+_SORTED_AT_ONCE: Final = 4_096
+"""The number of items to sort at a time. Sorting this many items takes about one slice."""
+_LARGE_ROWS, _LARGE_BYTES = 1_000, 256 << 10
+"""The number and the total size of rows that the slowest API renders in about 25 ms."""
+_BATCH_BYTES: Final = 16 << 10
+"""The total size of the rows in one step, which makes the overhead of a step negligible."""
+_T = TypeVar("_T")
+Steps = Generator[None, None, _T]
+"""A computation that yields wherever it may be paused, and returns its result."""
+
+
+def at_once(steps: Steps[_T]) -> _T:
+    """Run a computation without pausing, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+
+
+async def in_slices(steps: Steps[_T]) -> _T:
+    """Run a computation in time slices, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+        await pause()
+
+
+def is_large(rows: list[Row]) -> bool:
+    """Return True if a service has too many or too large instances to render in one step."""
+    return len(rows) > _LARGE_ROWS or sum(map(len, rows)) > _LARGE_BYTES
+
+
+def batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """Group rows into lists that are small enough to be processed in one step."""
+    batch, size = list[Row](), 0
+    for row in rows:
+        batch.append(row)
+        size += len(row)
+        if size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+async def pause(priority: Priority = Priority.BULK) -> None:
+    """Wait for a later slice if the current one is spent."""
+    slices = scheduler()
+    if not slices.has_time():
+        await Wakeup(slices, priority).wake()
+
+
+async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
+    """Iterate over items, waiting for a later slice whenever the current one is spent."""
+    slices = scheduler()
+    for item in items:
+        yield item
+        if not slices.has_time():
+            await Wakeup(slices).wake()
+
+
+async def sorted_cooperatively(
+    items: Iterable[_T], key: Callable[[_T], Any] | None = None
+) -> Iterable[_T]:
+    """Sort items in short runs, and return an iterator that merges the runs lazily."""
+    runs: list[list[Any]] = [[]]
+    async for item in cooperatively(items):
+        if len(runs[-1]) == _SORTED_AT_ONCE:
+            runs[-1].sort(key=key)
+            runs.append([])
+        runs[-1].append(item)
+    runs[-1].sort(key=key)
+    return heapq.merge(*runs, key=key)
+
+
+async def select_in_slices(rows: Iterable[Row], query: Query) -> list[Row]:
+    """Return the rows that ``select`` would choose, working in time slices."""
+    trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
+    async for batch in cooperatively(batches(rows)):
+        for record in select(map(unpack, batch), query):
+            is_fallback = record.suspect and query.health != "any"
+            (suspect if is_fallback else trusted).append((record.instance.id, pack(record)))
+    return [row async for _, row in cooperatively(await sorted_cooperatively(trusted or suspect))]
+
+
+async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b"]") -> list[bytes]:
+    """Build a JSON array from lazily encoded values, and return it as a list of chunks.
+
+    Empty values are skipped. A filter can yield an empty value for each item that it rejects, so
+    that this function still yields to the event loop during a long run of rejected items. ``start``
+    and ``end`` replace the brackets, to build an object or an array inside another value.
+    """
+    chunks, chunk, separator = list[bytes](), bytearray(start), b""
+    async for item in cooperatively(items):
+        if item:
+            chunk += separator + item
+            separator = b","
+        if len(chunk) >= CHUNK_BYTES:
+            chunks.append(bytes(chunk))
+            chunk.clear()
+    return [*chunks, bytes(chunk) + end]
+
+
+def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Combine small parts of a body into larger chunks to reduce the number of writes."""
+    held: list[bytes] = []
+    size = 0
+    for part in parts:
+        held.append(part)
+        size += len(part)
+        if size >= CHUNK_BYTES:
+            yield b"".join(held)
+            held.clear()
+            size = 0
+    if held:
+        yield b"".join(held)
