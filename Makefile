@@ -58,7 +58,7 @@ $(VENV)/.dev: $(VENV)/.package
 # Compile the modules of 'make test' once, or its workers would all do so at the same time.
 # The run of the tests reports any error.
 $(VENV)/.tests: $(VENV)/.dev
-	@for half in tests/server --ignore=tests/server; do \
+	@for half in tests/unit/server --ignore=tests/unit/server; do \
 		$(BIN)/python -m pytest --collect-only $(LIGHT) -m $(FIRST_LANE) $$half >/dev/null 2>&1 & \
 	done; wait
 	@touch $@
@@ -105,18 +105,18 @@ test-clients: $(STAMP) docs  ## Test with third-party clients and servers
 	$(PYTEST) -m "clients and not prove"
 
 test-apis: $(STAMP)  ## Test one third-party client per API (the subset that CI runs)
-	$(PYTEST) $(LIGHT) tests/system/real_clients -m "not prove" \
+	$(PYTEST) $(LIGHT) tests/interop -m "not prove" \
 		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_scenario and grpcio) or (test_clients and py-consul) \
 		or java_instances_are_visible or (follows_a_service_and_survives and java)"
 
 test-deploy: WORKERS = 3
 test-deploy: $(STAMP) docs  ## Test the documented servers, the files in deploy/, the console and the site
-	$(PYTEST) $(LIGHT) tests/system/deploy tests/system/console tests/system/site
+	$(PYTEST) $(LIGHT) tests/interop/deploy tests/system/console tests/interop/site
 
 matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
 matrix:  ## Run the whole support matrix, and update docs/reference/support.md (PYTHON=python3)
 	$(MAKE) VENV=$(MATRIX_VENV) $(MATRIX_VENV)/.adapters
-	$(MATRIX_VENV)/bin/python -m tests.system.deploy.matrix --record $(ONLY)
+	$(MATRIX_VENV)/bin/python -m tests.interop.deploy.matrix --record $(ONLY)
 
 test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
 	$(BIN)/python -m tests.floors

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import httpx2
+
 from tests.system.processes.cluster import NodeProcess, free_ports
 
 SECONDS = 4

@@ -12,10 +12,9 @@ import statistics
 import threading
 import time
 
-from tests.system.console.browser import chromium
-
 import waypost
 from benchmarks.servers import Ours, ours, processor_s
+from tests.system.console.browser import chromium
 
 SERVICES, SECONDS, PAGES = 5_000, 5, 5
 VIEWS = (

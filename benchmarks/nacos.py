@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 
 import uvloop
-from tests.server.api.nacos.peer import STREAM, UNARY, Peer, payload, read
 
 from benchmarks import apis, load
 from benchmarks.servers import Ours, ours, processor_s
+from tests.unit.server.api.nacos.peer import STREAM, UNARY, Peer, payload, read
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
 from waypost._server.transport.fd_limits import raise_files_max

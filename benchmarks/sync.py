@@ -16,7 +16,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
 
-from tests.system.real_clients.sync.servers import Consul, Waypost, sync_of
+from tests.interop.sync.servers import Consul, Waypost, sync_of
 
 NODES = 1_000
 

@@ -1,9 +1,4 @@
-"""Shared pytest configuration, and the assignment of tests to ``make`` targets (lanes).
-
-Short in-process tests need no marker. ``make test`` runs them on any machine with Python. The other
-lanes are selected by markers, which this module adds to whole directories. Individual tests can
-also be marked by hand.
-"""
+"""The pytest configuration that all lanes share."""
 
 import asyncio
 import gc
@@ -16,58 +11,21 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.async_runner", "tests.network_guard.plugin"]
+pytest_plugins = ["tests.support.async_runner", "tests.support.network_guard.plugin"]
 
-LANES = {
-    "cli": "processes",
-    "client/test_cluster.py": "processes",
-    "system/console": "clients",
-    "system/contract": "processes",
-    "system/deploy": "clients",
-    "docs": "processes",
-    "system/real_clients": "clients",
-    "server/engine/etcd": "processes",
-    "server/cluster/test_peer_nodes.py": "processes",
-    "server/cluster/test_joining_again.py": "processes",
-    "server/cluster/test_member_search.py": "processes",
-    "system/platforms": "processes",
-    "system/procedures": "processes",
-    "system/processes": "processes",
-    "system/site": "clients",
-    "system/security/test_members.py": "processes",
-    "system/security/test_on_machines.py": "processes",
-    "server/api/rest/test_schemathesis.py": "clients",
-    "simulator": "processes",
-    # These run pytest itself.
-    "mutants": "processes",
-    "network_guard": "processes",
-    "test_async_runner.py": "processes",
-    "testing/test_plugin.py": "processes",
-    # These take long to run or to import.
-    "consensus/storage/test_crash_points.py": "processes",
-    "integrations/test_asgi_hook.py": "processes",
-    "integrations/test_changed_libraries.py": "processes",
-    "integrations/test_scenarios.py": "processes",
-    "server/api/dns/test_fuzz.py": "processes",
-    "server/api/native/test_fuzz.py": "processes",
-    "server/probes/test_assignment.py": "processes",
-    "server/registry/sites/test_spill_over.py": "processes",
-    "system/security/test_hostile_tenant.py": "processes",
-}
-"""Folders and files of tests, and the lane that all tests in them belong to."""
-LONGEST = "system/real_clients/dns/test_outage.py"
-"""It waits for two minutes, so it starts first: others run meanwhile."""
+LONGEST = "interop/dns/test_outage.py"
+"""This test waits for two minutes, so it starts first and overlaps with the others."""
 ON_SERVER_LOOP = (
-    "docs/test_protocol.py",
-    "server/agent",
-    "server/api",
-    "server/probes",
-    "server/registry/sites",
-    "server/registry/test_check_operations.py",
+    "system/api",
+    "system/docs/test_protocol.py",
+    "system/features",
     "system/processes/test_fanout.py",
     "system/security/test_hostile_tenant.py",
-    "system/security/test_limits.py",
-    "system/security/test_ways_in.py",
+    "unit/security",
+    "unit/server/agent",
+    "unit/server/api",
+    "unit/server/features/checks",
+    "unit/server/registry/sites",
 )
 """Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
 _TESTS = Path(__file__).parent.as_posix()
@@ -120,25 +78,12 @@ def _entry_for(path: Path, entries: Iterable[str]) -> str:
     return next((entry for entry in entries if name.startswith(f"{entry}/")), "")
 
 
-def lane_of(path: Path) -> str:
-    """Tell which lane a file is in by where it is; empty for the first, or for single tests'."""
-    return LANES.get(_entry_for(path, LANES), "")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Import nothing of a lane that is left out: that takes as long as many tests."""
-    lane = lane_of(collection_path)
-    return True if lane and f"not {lane}" in config.option.markexpr else None
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give the tests of whole folders the marker of their lane."""
+    """Reject duplicate test ids, and choose the order and grouping of the tests."""
     names = Counter(item.nodeid for item in items)
     if twice := [name for name, count in names.items() if count > 1]:
         raise pytest.UsageError(f"parallel workers would run only one test of each name: {twice}")
     for item in items:
-        if lane := lane_of(item.path):
-            item.add_marker(lane)
-        if _entry_for(item.path, ["docs"]):
+        if _entry_for(item.path, ["system/docs"]):
             item.add_marker(pytest.mark.xdist_group("pages"))  # they name the same ports
     items.sort(key=lambda item: not _entry_for(item.path, [LONGEST]))

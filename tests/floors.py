@@ -37,7 +37,7 @@ TEST_TOOLS = (
     "h2",
     "starlette",
 )
-NEEDS_FRAMEWORKS = "tests/integrations/test_asgi_hook.py"
+NEEDS_FRAMEWORKS = "tests/system/integrations/test_asgi_hook.py"
 """These tests import web frameworks, which would upgrade the packages under test."""
 
 

@@ -30,7 +30,7 @@ PROOFS = (
     Proof(
         "C extension against Python",
         0.04,
-        ["-m", "tests.server.catalog.speedups.test_against_python"],
+        ["-m", "tests.unit.server.catalog.speedups.test_against_python"],
         "--seconds",
     ),
     Proof("Raft simulation", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
@@ -38,20 +38,20 @@ PROOFS = (
     Proof(
         "Raft random walks",
         0.06,
-        ["-m", "tests.consensus.core.walk", "--engine", "raft"],
+        ["-m", "tests.unit.consensus.core.walk", "--engine", "raft"],
         "--seconds",
     ),
     Proof(
         "Paxos random walks",
         0.06,
-        ["-m", "tests.consensus.core.walk", "--engine", "paxos"],
+        ["-m", "tests.unit.consensus.core.walk", "--engine", "paxos"],
         "--seconds",
     ),
-    Proof("epoch random walks", 0.06, ["-m", "tests.consensus.epochs.walk"], "--seconds"),
+    Proof("epoch random walks", 0.06, ["-m", "tests.unit.consensus.epochs.walk"], "--seconds"),
     Proof(
         "blocking query soak test",
         0.18,
-        ["-m", "tests.system.real_clients.consul.soak"],
+        ["-m", "tests.interop.consul.soak"],
         "--seconds",
     ),
 )
@@ -62,9 +62,9 @@ LONG_STAGES = {
     "property tests": (*_NEW_EXAMPLES, "-m", "hypothesis and not clients and not prove"),
     "API fuzzers": (
         *_NEW_EXAMPLES,
-        "tests/server/api/dns/test_fuzz.py",
-        "tests/server/api/native/test_fuzz.py",
-        "tests/server/api/rest/test_schemathesis.py",
+        "tests/system/api/test_dns_fuzz.py",
+        "tests/system/api/test_native_fuzz.py",
+        "tests/interop/test_schemathesis.py",
     ),
     "C extension under ASan and UBSan": ("-m", "tests.sanitizers"),
 }

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.floors import PYTEST, ROOT, run
 
 SPEEDUPS = "waypost/_server/catalog/speedups"
-FUZZER = "tests.server.catalog.speedups.test_against_python"
+FUZZER = "tests.unit.server.catalog.speedups.test_against_python"
 FLAGS = (
     *("-shared", "-fPIC", "-g", "-O1", "-fno-omit-frame-pointer"),
     *("-fsanitize=address,undefined,float-cast-overflow", "-fno-sanitize-recover=all"),
@@ -54,7 +54,7 @@ def main(directory: Path, runtime: Path, seconds: str) -> None:
     run(sys.executable, "-c", check, **variables)
     # A sanitizer ends the process, so pytest must not capture its report.
     options = ("--capture=no", "-p", "no:schemathesis")
-    run(sys.executable, *PYTEST, *options, "tests/server/catalog/speedups", **variables)
+    run(sys.executable, *PYTEST, *options, "tests/unit/server/catalog/speedups", **variables)
     run(sys.executable, "-m", FUZZER, "--seconds", seconds, **variables)
 
 

@@ -314,7 +314,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "leader",
         "if stalled > 2 * election and",
         "if stalled > 5 * election // 2:\n            return False\n        if False and",
-        ("tests/simulator/test_slow_disks.py", "simulate"),
+        ("tests/system/simulator/test_slow_disks.py", "simulate"),
     ),
     Mutant(
         "30",
@@ -322,7 +322,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         " and not (message.pre and self._awaits_disks):",
         ":",
-        ("tests/consensus/core/test_slow_disks.py",),
+        ("tests/unit/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
         "23",
@@ -330,7 +330,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         " or not self._is_storing_own_vote:",
         " or True:",
-        ("tests/consensus/core/test_slow_disks.py",),
+        ("tests/unit/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
         "30",
@@ -338,7 +338,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "roles",
         "earlier.overdue if earlier.is_pre else earlier",
         "None",
-        ("tests/consensus/core/test_slow_disks.py",),
+        ("tests/unit/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
         "30",
@@ -346,7 +346,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "leader",
         "if ack.round or ack.promising:",
         "if ack.round:",
-        ("tests/consensus/core/test_slow_disks.py",),
+        ("tests/unit/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
         "31",
@@ -427,7 +427,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "follower",
         "self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))",
         "self.pending_reads = FollowerReads(0)",
-        ("tests/consensus/core/test_reads.py", "walk"),
+        ("tests/unit/consensus/core/test_reads.py", "walk"),
     ),
     Mutant(
         "37",
@@ -507,7 +507,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._server.catalog.deduplication",
         "if seq in seqs:",
         "if seq < 0:",
-        ("tests/server/catalog/test_deduplication.py",),
+        ("tests/unit/server/catalog/test_deduplication.py",),
     ),
     # Timeouts
     Mutant(
@@ -552,7 +552,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "learner_log",
         "            return position + 1\n",
         "            return len(entries)\n",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E7",
@@ -560,7 +560,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "learner_log",
         "return self.entries[last - self.snap.index - 1].ballot == epoch.seal_ballot",
         "return True",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E7",
@@ -569,7 +569,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        if last > self.last or any(index <= last for index in self._faulty):\n"
         "            return False\n",
         "        if last > self.last:\n            return True\n",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E8",
@@ -577,7 +577,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "handover",
         "        self._outbox.close_gate()\n",
         "",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E9",
@@ -603,7 +603,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "member",
         "                self._announcement.start(self._now)\n",
         "                pass\n",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E12",
@@ -619,7 +619,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "epoch",
         "        epoch.members,\n        proposed.settings,\n",
         "        {},\n        proposed.settings,\n",
-        ("tests/consensus/epochs/test_handover.py",),
+        ("tests/unit/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E6",
@@ -627,7 +627,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if src not in state.peers:",
-        ("tests/consensus/core/test_cores.py",),
+        ("tests/unit/consensus/core/test_cores.py",),
     ),
     Mutant(
         "E10",
@@ -635,7 +635,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if message.ballot.epoch != state.epoch:",
-        ("tests/consensus/core/test_cores.py",),
+        ("tests/unit/consensus/core/test_cores.py",),
     ),
     Mutant(
         "L1",
@@ -648,7 +648,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            or self.sessions._held[each].attachment <= catalog.revision\n"
         "        ]\n"
         "        self.sessions.reconcile_changed(",
-        ("tests/server/api/native/test_sessions.py", "simulate"),
+        ("tests/unit/server/api/native/test_sessions.py", "simulate"),
     ),
     # The driver, and writes forwarded by followers
     Mutant(
@@ -657,7 +657,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._consensus.driver",
         "if step.restore is not None or self._loading is not None:",
         "if step.restore is not None:",
-        ("tests/consensus/test_driver.py",),
+        ("tests/unit/consensus/test_driver.py",),
     ),
     Mutant(
         "D5",
@@ -675,7 +675,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "member_state",
         "        self.applied = snap.index\n",
         "        self.applied = snap.index\n        self.freshness.applied(snap.index)\n",
-        ("tests/consensus/core/test_reads.py", "simulate"),
+        ("tests/unit/consensus/core/test_reads.py", "simulate"),
     ),
     Mutant(
         "G4",
@@ -683,7 +683,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._server.registry.writes.forwarding",
         "self._last_request_id = clock()",
         "self._last_request_id = 0",
-        ("tests/server/registry/test_write_forwarding.py",),
+        ("tests/unit/server/registry/test_write_forwarding.py",),
     ),
     Mutant(
         "58",
@@ -699,7 +699,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._consensus.storage.wal",
         "            if sync:\n                segments.sync()\n",
         "            if sync and False:\n                segments.sync()\n",
-        ("tests/consensus/storage/test_wal.py",),
+        ("tests/unit/consensus/storage/test_wal.py",),
     ),
     # Security
     Mutant(

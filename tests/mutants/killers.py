@@ -13,7 +13,7 @@ SECONDS = {"scripts": 60.0, "walk": 25.0, "member": 25.0, "simulate": 60.0}
 
 def scripts() -> str:
     """Run all scripts. Return the first mismatch, or an empty string if there is none."""
-    from tests.consensus.core.scripts import SCRIPTS, parts_of, play
+    from tests.unit.consensus.core.scripts import SCRIPTS, parts_of, play
 
     for path in sorted(SCRIPTS.glob("*/*.txt")):
         folder = path.parent.name
@@ -33,7 +33,7 @@ def scripts() -> str:
 
 def walk(until: float) -> str:
     """Run random walks of the cores until the deadline, and return the first failure."""
-    from tests.consensus.core.walk import run, steps_of
+    from tests.unit.consensus.core.walk import run, steps_of
 
     seed = 0
     while time.monotonic() < until:
@@ -48,7 +48,7 @@ def walk(until: float) -> str:
 
 def member(until: float) -> str:
     """Run random walks across epochs until the deadline, and return the first failure."""
-    from tests.consensus.epochs.walk import Walk
+    from tests.unit.consensus.epochs.walk import Walk
 
     seed = 1
     while time.monotonic() < until:

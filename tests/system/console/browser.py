@@ -10,7 +10,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
 
-from tests.system.real_clients.cached import cached
+from tests.interop.cached import cached
 
 VIEWS = (
     "overview",

@@ -4,9 +4,9 @@ import itertools
 from collections.abc import Iterator
 
 import pytest
+
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ENGINES, Engine, params
-
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.versions import NEWEST
 

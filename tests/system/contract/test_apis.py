@@ -2,9 +2,8 @@
 
 import time
 
-from tests.system.contract.clusters import Cluster, until
-
 import waypost
+from tests.system.contract.clusters import Cluster, until
 
 BODY = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
+
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import ASKING, ELECTING, OF_SEVERAL, on
-
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
 from waypost._protocol.wire import Resolve

@@ -8,9 +8,9 @@ from typing import Any
 
 import httpx2
 import pytest
+
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ASKING, on
-
 from waypost._cli.main import commands
 from waypost._protocol import wire
 from waypost._protocol.wire import ClusterRequest

@@ -6,7 +6,6 @@ import time
 
 from tests.system.contract.clusters import Cluster, eventually, until
 from tests.system.contract.engines import ASKING, KEEPING, OF_SEVERAL, OUTLIVING, on
-
 from waypost._protocol.commands import (
     CheckKey,
     DropKey,

@@ -4,9 +4,9 @@ import asyncio
 import contextlib
 
 import pytest
+
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.telling import Follower, following, watched
-
 from waypost._client.check import Check
 from waypost._protocol import wire
 from waypost._protocol.commands import Register

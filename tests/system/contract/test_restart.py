@@ -6,7 +6,6 @@ from itertools import count
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import ELECTING, ENGINES, KEEPING, OF_SEVERAL, OUTLIVING, on
 from tests.system.contract.telling import following
-
 from waypost._client.registry import Registry
 
 

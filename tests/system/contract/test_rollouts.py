@@ -4,7 +4,6 @@ import asyncio
 
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, on
-
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost.model import Instance

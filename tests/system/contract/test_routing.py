@@ -3,10 +3,9 @@
 import asyncio
 from pathlib import Path
 
+import waypost
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
-
-import waypost
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import Inspect
 from waypost._server.app import Server

@@ -1,7 +1,6 @@
 """Every node learns the traffic of every client, on every engine."""
 
 from tests.system.contract.clusters import Cluster, until
-
 from waypost._protocol.traffic import Counts
 from waypost.model import Instance
 

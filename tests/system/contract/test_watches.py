@@ -5,10 +5,10 @@ import json
 from collections.abc import AsyncIterator
 
 import httpx2
+
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, OF_SEVERAL, OUTLIVING, on
 from tests.system.contract.telling import following, watched
-
 from waypost._protocol import wire
 from waypost.model import Change
 

@@ -20,11 +20,11 @@ import dns.query
 import httpx
 import psutil
 import pytest
-from tests.docs.runner import ROOT, blocks_of
-from tests.system.platforms.machine import FREE_PORTS, PATIENCE_S, Machine, accepts, until
 
+from tests.support.ports import free_ports
+from tests.system.docs.runner import ROOT, blocks_of
+from tests.system.platforms.machine import FREE_PORTS, PATIENCE_S, Machine, accepts, until
 from waypost._cli import exits
-from waypost._cli.demo.ports import free_ports
 from waypost._cli.main import COMMANDS
 from waypost._protocol.host_port import split_host_port
 from waypost._server.transport.fd_limits import raise_files_max

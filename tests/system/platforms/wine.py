@@ -11,7 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).parents[3]
+from tests.support.paths import ROOT
+
 VERSION = os.environ.get("WINE_PYTHON", "3.13")
 HOME = ROOT / ".cache/wine" / VERSION
 PYTHON = HOME / "python"

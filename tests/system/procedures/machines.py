@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.cli.programs import WAYPOST, Result, World
-from tests.docs.runner import ROOT
+from tests.system.cli.programs import WAYPOST, Result, World
+from tests.system.docs.runner import ROOT
 from tests.system.processes.namespaces import Network
 
 GUIDES = tuple(

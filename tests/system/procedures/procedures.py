@@ -3,7 +3,7 @@
     python -m tests.system.procedures.procedures SCENARIO DIRECTORY
 
 The procedures of a scenario share one cluster. Each but the last leaves the members a, b and c
-healthy. The other remedies of the runbook are tested in ``tests/system/deploy/failures.py``.
+healthy. The other remedies of the runbook are tested in ``tests/interop/deploy/failures.py``.
 """
 
 import contextlib
@@ -21,8 +21,8 @@ from collections.abc import Callable
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from tests.cli.programs import WAYPOST, Terminal
-from tests.docs.runner import ROOT
+from tests.system.cli.programs import WAYPOST, Terminal
+from tests.system.docs.runner import ROOT
 from tests.system.procedures.machines import DATA_DIR, Machines, blocks, commands, until
 
 Procedure = Callable[[Machines], None]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.runner import ROOT
+from tests.system.docs.runner import ROOT
 from tests.system.procedures.machines import GUIDES, commands, sections
 from tests.system.procedures.one_machine import HEADING
 from tests.system.procedures.procedures import SCENARIOS, TESTED
@@ -22,13 +22,13 @@ OVERVIEWS = {
 }
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
-    "Configure a node": "tests/system/deploy/test_registry_files.py",
-    "Damaged files": "tests/server/cluster/test_damaged_files.py",
+    "Configure a node": "tests/interop/deploy/test_registry_files.py",
+    "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
     "Install Waypost": "tests/dist.py",
-    "Loggers": "tests/test_loggers.py",
-    "Read the health signals": "tests/system/deploy/test_alerts.py",
+    "Loggers": "tests/unit/test_loggers.py",
+    "Read the health signals": "tests/interop/deploy/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
-    "Slow disks, links and DNS": "tests/consensus/core/test_slow_disks.py",
+    "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
 }
 SLOW = {"alerts", "upkeep"}
 """The scenarios that only ``make prove`` runs."""

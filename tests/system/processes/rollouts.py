@@ -24,8 +24,8 @@ import httpx
 import uvicorn
 
 import waypost
-from tests.cli.programs import WAYPOST
-from tests.docs.runner import ROOT
+from tests.system.cli.programs import WAYPOST
+from tests.system.docs.runner import ROOT
 from tests.system.procedures.machines import Machines, until
 
 OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"

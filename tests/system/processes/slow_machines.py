@@ -22,7 +22,8 @@ import time
 from pathlib import Path
 
 import waypost
-from tests.cli.programs import Result, World, eventually
+from tests.support.paths import ROOT
+from tests.system.cli.programs import Result, World, eventually
 from tests.system.processes.cluster import NodeProcess
 from tests.system.processes.namespaces import BRIDGE, PORT, Network
 
@@ -45,7 +46,7 @@ class SlowMachines(contextlib.ExitStack):
         self._serve_names(directory)
         self._spawn("sh", "-c", "while :; do :; done")
         library, self.secret = directory / "disk.so", directory / "secret"
-        source = Path(__file__).parents[1] / "deploy/bad_disk.c"
+        source = ROOT / "tests/interop/deploy/bad_disk.c"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
         self.secret.write_text(self.world.run("cluster", "secret").out)
         members = ",".join(f"{name}={name}.slow.test:{PORT}" for name in self.network.hosts)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.cli.programs import Result, World
+from tests.system.cli.programs import Result, World
 from waypost._cli import exits
 from waypost._cli.main import COMMANDS, SERVER_COMMANDS
 

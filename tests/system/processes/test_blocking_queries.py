@@ -1,6 +1,7 @@
 """Many Consul blocking queries on a changing service cost no election and no lease."""
 
 import pytest
+
 from benchmarks.blocking_queries import run
 
 pytestmark = pytest.mark.timeout(400)

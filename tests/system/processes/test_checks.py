@@ -12,11 +12,11 @@ import httpx2
 import msgspec
 import pytest
 
-from tests.server.probes.servers import Target, ok, target
 from tests.system.processes.cluster import ClusterProcesses
 from tests.system.processes.namespaces import enter
 from tests.system.processes.third_party import COUNT as CHECKS_OF_EACH
 from tests.system.processes.third_party import Outcome
+from tests.unit.server.features.checks.servers import Target, ok, target
 
 COUNT = 24
 

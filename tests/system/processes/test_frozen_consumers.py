@@ -16,11 +16,12 @@ from typing import Any
 
 import pytest
 import uvicorn
-from benchmarks.servers import free_ports, ours
 
 import waypost
-from tests.integrations.callers import CALLERS, caller
-from tests.integrations.replicas import until
+from benchmarks.servers import ours
+from tests.support.ports import free_ports
+from tests.unit.integrations.callers import CALLERS, caller
+from tests.unit.integrations.replicas import until
 
 SERVICES = [f"service-{number}" for number in range(12)]
 FROZEN_S = [0] * 9 + [2, 5, 9]

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import waypost
-from tests.integrations.replicas import until
 from tests.system.processes.cluster import ClusterProcesses, linearizable
+from tests.unit.integrations.replicas import until
 
 
 def printed(address: str, *words: str) -> list[dict]:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import waypost
-from tests.server.engine.etcd.servers import EtcdServer
+from tests.system.etcd.servers import EtcdServer
 from tests.system.processes.cluster import ClusterProcesses, request
 from tests.system.processes.steady_load import SteadyLoad, _Client, describe_verdict
 from waypost._protocol.wire import ClusterRequest

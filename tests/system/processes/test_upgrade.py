@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.server.engine.etcd.servers import EtcdServer
+from tests.support.paths import ROOT
+from tests.system.etcd.servers import EtcdServer
 from tests.system.processes.cluster import ClusterProcesses, NodeProcess, request
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from waypost._client.admin import read_status
@@ -24,7 +25,6 @@ from waypost._protocol.versions import NEWEST, V2
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.engine.state_snapshots import SNAPSHOT_LOG_BYTES_MIN
 
-ROOT = Path(__file__).parents[3]
 INTRODUCED = "Store a cluster version in the log"
 """The subject of the commit. Unlike its hash, the subject survives a rebase."""
 Environment = dict[str, str]

@@ -3,8 +3,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.server.api.mounted import Mounted, mounted
 
+from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 

@@ -10,8 +10,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
-from tests.server.api.odd_instances import CHECKS, INSTANCES, NAMES
 
+from tests.unit.server.api.odd_instances import CHECKS, INSTANCES, NAMES
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ClientCommand,

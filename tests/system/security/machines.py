@@ -17,7 +17,7 @@ import threading
 import time
 from pathlib import Path
 
-from tests.cli.programs import WAYPOST, Running, Terminal, World, eventually
+from tests.system.cli.programs import WAYPOST, Running, Terminal, World, eventually
 from tests.system.processes.namespaces import Network
 
 SERVICE = "confidential-orders"

@@ -5,8 +5,7 @@ import secrets
 from collections.abc import AsyncIterator
 from typing import Any
 
-from tests.server.api.native.peer import Peer
-
+from tests.unit.server.api.native.peer import Peer
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.wire import AccessRequest, AccessState

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from tests.server.cluster.nodes import World, scenario
-from tests.server.cluster.test_peer_credentials import secret, send_first_frame
+
 from tests.system.contract.clusters import eventually, until
 from tests.system.security.secured import administer, allow, connected, connection_string_for
-
+from tests.unit.server.cluster.nodes import World, scenario
+from tests.unit.server.cluster.test_peer_credentials import secret, send_first_frame
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN

@@ -163,7 +163,9 @@ def limit_open_files() -> None:
 
 
 # This module hides the network guard's module of the same name.
-runpy.run_path(str(Path(__file__).parents[3] / "network_guard/sitecustomize.py"), None, __name__)
+runpy.run_path(
+    str(Path(__file__).parents[3] / "support/network_guard/sitecustomize.py"), None, __name__
+)
 report_darwin()
 remove_linux_names()
 add_full_sync()

@@ -1,0 +1,110 @@
+"""Test the agent listings with third-party validators and clients."""
+
+import asyncio
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.interop.cached import cached
+from tests.interop.consul.programs import python_command
+from tests.interop.deploy.fleet import fleet
+from tests.interop.deploy.trials import MCP_SERVER
+from tests.interop.program import installed
+from tests.unit.server.api.agents.scripted import Scene
+from tests.unit.server.api.agents.test_lists import AGENT
+
+pytestmark = pytest.mark.timeout(400)  # the first run installs them
+
+LIGHTHOUSE = """
+import {ConformanceTester} from 'lighthouse/third-party/ard/ard.js';
+const tester = new ConformanceTester();
+tester.validate_manifest(process.argv[1], 'manifest');
+console.log(JSON.stringify([...tester.errors, ...tester.warnings]));
+"""
+TYPESCRIPT_SDK = """
+import {Client, StreamableHTTPClientTransport} from '@modelcontextprotocol/client';
+const {servers} = await (await fetch(process.argv[1] + '/v0.1/servers')).json();
+const transport = new StreamableHTTPClientTransport(new URL(servers[0].server.remotes[0].url));
+const client = new Client({name: 'test', version: '1'});
+await client.connect(transport);
+for (let n = 0; n < 4; n++) console.log((await client.callTool({name: 'look'})).content[0].text);
+await transport.terminateSession();
+await client.close();
+"""
+FROM_PYPI = {
+    "mcp-lookup==0.5.2": """
+from mcp_lookup import RegistryClient
+print(RegistryClient(url).search(name)[0])
+print(RegistryClient(url).get(name))
+""",
+    "mcp-registry-cli==0.3.4": """
+from mcp_registry_cli.api import MCPRegistryAPI
+MCPRegistryAPI.BASE_URL = url
+print(MCPRegistryAPI().list_servers()["servers"][0].name)
+print(MCPRegistryAPI().get_server_details(name).name)
+""",
+    "langchain-mcp-registry==0.1.4": """
+import asyncio
+from langchain_mcp_registry.client import MCPRegistryClient
+async def main():
+    async with MCPRegistryClient(url + "/v0/servers", cache_enabled=False) as client:
+        print((await client.search_servers("clock"))[0].name)
+        print((await client.get_server_details(name)).name)
+asyncio.run(main())
+""",
+    "hf-discover==1.3.7": """
+from discover.cli import app
+for way in (["search", "--registry-url", url], ["navigate", url]):
+    app([*way, "what time is it", "--kind", "mcp", "--json"], standalone_mode=False)
+""",
+}
+
+
+def run_js(package: str, program: str, argument: str) -> str:
+    def install(place: Path) -> None:
+        (place / "package.json").write_text('{"private": true}')
+        npm = [installed("npm", "npm"), "install", "--no-audit", "--ignore-scripts", "--silent"]
+        subprocess.run([*npm, package], cwd=place, check=True, timeout=300)
+
+    command = [installed("node", "nodejs"), "--input-type=module", "-e", program, argument]
+    return subprocess.check_output(command, cwd=cached([package], install), text=True, timeout=60)
+
+
+async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
+    scenario: Scene,
+) -> None:
+    await scenario.add()
+    await scenario.add("计划 b", body={"a2a": AGENT, "meta": {"mcp": "/"}})
+
+    for file in ("ard.json", "ai-catalog.json"):
+        manifest = await scenario.get(f"/.well-known/{file}")
+        assert len(manifest["entries"]) == 4
+        for is_right in (True, False):
+            output = await asyncio.to_thread(
+                run_js, "lighthouse@13.8.0", LIGHTHOUSE, json.dumps(manifest)
+            )
+            assert (json.loads(output) == []) is is_right, output
+            manifest["entries"][0]["identifier"] = "clock"
+
+
+@pytest.mark.parametrize("package", FROM_PYPI)
+async def test_a_client_from_pypi_finds_a_server(scenario: Scene, package: str) -> None:
+    python, _ = await asyncio.to_thread(python_command, package, "")
+    await scenario.add()
+    given = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"
+
+    output = await asyncio.to_thread(
+        subprocess.check_output, [python, "-c", given + FROM_PYPI[package]], text=True, timeout=60
+    )
+
+    assert sum("com.example/clock" in line for line in output.splitlines()) >= 2, output
+
+
+async def test_the_typescript_sdk_calls_a_listed_replica() -> None:
+    async with fleet(MCP_SERVER, 2) as there:
+        package = "@modelcontextprotocol/client@2.6.0"
+        ports = (await asyncio.to_thread(run_js, package, TYPESCRIPT_SDK, there.url)).split()
+
+    assert ports in ([str(port)] * 4 for port in there.ports)

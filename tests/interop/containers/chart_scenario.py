@@ -1,0 +1,235 @@
+"""Install, scale and upgrade the Helm chart. ``test_chart`` runs this in a network namespace."""
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import httpx2
+
+from tests.interop.containers.kubelet import (
+    API,
+    GATEWAY,
+    MACHINE,
+    MERGE,
+    NAMESPACE,
+    Kubelet,
+)
+from tests.interop.sync.servers import WAYPOST, Etcd, Kubernetes, Provider
+from tests.support.paths import ROOT
+from tests.system.processes.namespaces import Network
+
+CHART = ROOT / "deploy/helm"
+CONTROLLERS = "statefulset,daemonset,job,serviceaccount,garbagecollector,pvc-protection,disruption"
+ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+DATA = "/var/lib/waypost/data"
+SECRET = "--secret-file /etc/waypost/secret"
+
+
+class ApiServer(Kubernetes):
+    def command(self) -> list[str]:
+        options = f"--bind-address=0.0.0.0 --advertise-address={GATEWAY} --authorization-mode=RBAC"
+        issuer = "--service-account-issuer=https://"
+        command = [w.replace(f"{issuer}127.0.0.1", issuer + GATEWAY) for w in super().command()]
+        return [*command, *options.split()]
+
+
+class TlsEtcd(Etcd):
+    """Also listens with mutual TLS. One certificate serves as the CA, the server and the client."""
+
+    def command(self) -> list[str]:
+        create = (
+            "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=etcd "
+            f"-addext subjectAltName=IP:{GATEWAY}"
+        )
+        subprocess.run(create.split(), cwd=self.directory, capture_output=True, check=True)
+        self.endpoint = f"https://{GATEWAY}:{self.ports[1]}"
+        options = (
+            f"--listen-client-urls=http://127.0.0.1:{self.port},{self.endpoint} --client-cert-auth "
+            "--cert-file=tls.crt --key-file=tls.key --trusted-ca-file=tls.crt"
+        )
+        return [*super().command(), *options.split()]
+
+
+class Release:
+    def __init__(self, name: str, api: Kubernetes, kubelet: Kubelet) -> None:
+        self.name, self.api, self.kubelet = name, api, kubelet
+
+    def wait(self, is_done: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 120
+        while not is_done():
+            assert time.monotonic() < deadline, "timed out"
+            self.kubelet.reconcile()
+            time.sleep(0.3)
+
+    def helm(self, *arguments: str) -> None:
+        print("helm", *arguments, flush=True)
+        options = [f"--kubeconfig={self.api.directory}/kubeconfig", f"--namespace={NAMESPACE}"]
+        helm = subprocess.Popen(["helm", *arguments, *options], stdout=subprocess.DEVNULL)
+        try:
+            self.wait(lambda: helm.poll() is not None)
+        finally:
+            helm.kill()
+        assert helm.wait() == 0
+
+    def upgrade(self, values: str, *, waits: bool = True) -> None:
+        options = ["--install", "--reuse-values", f"--set=image.repository=w,{values}"]
+        self.helm("upgrade", self.name, str(CHART), *options, *["--wait"] * waits)
+
+    def scale_without_helm(self, replicas: int) -> None:
+        path = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{self.name}/scale"
+        self.api.request("PATCH", path, json={"spec": {"replicas": replicas}}, headers=MERGE)
+        self.wait(lambda: len(self.kubelet.pods()) == replicas)
+
+    def restart(self) -> None:
+        """Delete all pods at once, and wait until their successors are ready."""
+        old = {pod["metadata"]["uid"] for pod in self.kubelet.pods().values()}
+        self.api.request("DELETE", f"{API}/pods")
+        self.wait(lambda: len(self.ready() - old) == len(old))
+
+    def ready(self) -> set[str]:
+        return {
+            pod["metadata"]["uid"]
+            for pod in self.kubelet.pods().values()
+            for condition in pod["status"].get("conditions") or ()
+            if (condition["type"], condition["status"]) == ("Ready", "True")
+        }
+
+    def address(self, ordinal: int = 0) -> str:
+        return self.kubelet.pods()[f"{self.name}-{ordinal}"]["status"]["podIP"]
+
+    def waypost(self, command: str, ordinal: int = 0) -> str:
+        """Run a command as an admin, and return its output."""
+        return self.kubelet.execute(f"{self.name}-{ordinal}", f"waypost {command}").decode()
+
+    def wait_for_members(self, count: int) -> None:
+        def members() -> list[Any]:
+            status = json.loads(self.waypost("cluster status --json") or '{"members": []}')
+            return sorted((member["name"], member["votes"]) for member in status["members"])
+
+        self.wait(lambda: len(self.ready()) == count)
+        self.wait(lambda: members() == [(f"{self.name}-{n}", True) for n in range(count)])
+
+
+def scale(release: Release) -> None:
+    release.upgrade("replicas=3")
+    release.wait_for_members(3)
+    budget = f"/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets/waypost"
+    release.wait(lambda: release.api.request("GET", budget)["status"]["disruptionsAllowed"] == 1)
+    address = release.address()
+    release.waypost("allow orders")
+    for replicas in (5, 3, 4):
+        release.upgrade(f"replicas={replicas}")
+        release.wait_for_members(replicas)
+        claims = f"{API}/persistentvolumeclaims"
+        release.wait(
+            lambda n=replicas, at=claims: len(release.api.request("GET", at)["items"]) == n
+        )
+    assert release.address() == address, "scaling restarted a pod"
+
+
+def stop_and_start(release: Release) -> None:
+    release.upgrade("replicas=3")
+    release.waypost("allow orders")
+    release.scale_without_helm(0)
+    release.scale_without_helm(3)
+    release.wait_for_members(3)
+    assert "orders" in release.waypost("allow --list"), "scaling to zero deleted the data"
+
+
+def restore_and_recover(release: Release) -> None:
+    def leave_maintenance() -> None:
+        # The hook of this upgrade must succeed although no node is running.
+        release.upgrade("maintenance=false", waits=False)
+        release.restart()
+        release.wait_for_members(3)
+
+    execute = release.kubelet.execute
+    backup = execute("waypost-0", "waypost snapshot save /tmp/snap >&2; cat /tmp/snap")
+    release.waypost("allow later")
+    release.upgrade("maintenance=true")
+    for ordinal in range(3):
+        execute(f"waypost-{ordinal}", f"mv {DATA} {DATA}.old")
+    execute("waypost-0", "cat > /tmp/snap", backup)
+    release.waypost(f"snapshot restore /tmp/snap --name waypost-0 --data-dir {DATA} {SECRET}")
+    leave_maintenance()
+    identities = release.waypost("allow --list", ordinal=2)
+    assert ("orders" in identities, "later" in identities) == (True, False)
+
+    release.upgrade("maintenance=true")
+    for ordinal in (0, 1):
+        execute(f"waypost-{ordinal}", f"rm -r {DATA}")
+    release.waypost(f"cluster recover {DATA} --accept-data-loss", ordinal=2)
+    leave_maintenance()
+    assert "orders" in release.waypost("allow --list")
+
+
+def log_in(release: Release) -> None:
+    api = release.api
+    rule = release.waypost(
+        f"trust add prod --issuer https://{GATEWAY}:{api.port} --audience waypost "
+        "--subject 'system:serviceaccount:default:{name}' --register '{name}' "
+        f"--issuer-ca-file {ACCOUNT}/ca.crt --issuer-token-file {ACCOUNT}/token"
+    )
+    path = "/api/v1/namespaces/default/serviceaccounts/default/token"
+    response = api.request("POST", path, json={"spec": {"audiences": ["waypost"]}})
+    (file := api.directory / "jwt").write_text(response["status"]["token"])
+    fingerprint = json.loads(rule)["waypost"].partition("#")[2]
+    server = f"--server=jwt:{file}@{release.address(1)}:8300#{fingerprint}"
+    subprocess.run([*WAYPOST, "register", "default", "--port=80", "--ttl=0", server], check=True)
+
+
+def add_sync_and_agents(release: Release) -> None:
+    token = release.waypost("allow agents --agent '*'")
+    secret = {"metadata": {"name": "agents"}, "stringData": {"token": token}}
+    release.api.request("POST", f"{API}/secrets", json=secret)
+    release.api.register(Provider("web", 8080))
+    address = release.address()
+    release.upgrade("sync.namespaces={default},agents.enabled=true,agents.tokenSecret=agents")
+    assert release.address() != address
+    assert "orders" in release.waypost("allow --list")
+    release.wait(lambda: "192.0.2.1" in release.waypost("resolve web"))
+    pods = release.kubelet.pods().values()
+    (agent,) = [pod["status"]["podIP"] for pod in pods if "agent" in pod["metadata"]["name"]]
+    release.wait(lambda: httpx2.get(f"http://{agent}:8500/readyz").is_success)
+    headers = {"X-Consul-Token": release.waypost("allow web").partition("=")[2].partition("@")[0]}
+    response = httpx2.get(f"http://{agent}:8500/v1/catalog/nodes", headers=headers)
+    assert MACHINE in response.text, response.text
+
+
+def use_etcd(release: Release, etcd: TlsEtcd) -> None:
+    files = {name: (etcd.directory / name).read_text() for name in ("tls.crt", "tls.key")}
+    secret = {"metadata": {"name": "etcd"}, "stringData": files | {"ca.crt": files["tls.crt"]}}
+    release.api.request("POST", f"{API}/secrets", json=secret)
+    release.upgrade(f"replicas=2,etcd.endpoints={{{etcd.endpoint}}},etcd.tlsSecret=etcd")
+    release.waypost(f"allow orders {SECRET}")
+    release.wait(lambda: "orders" in release.waypost(f"allow --list {SECRET}", ordinal=1))
+
+
+def main(directory: Path, scenario: str) -> None:
+    with ExitStack() as stack:
+        network = stack.enter_context(closing(Network([f"pod{n}" for n in range(40)])))
+        api = stack.enter_context(ApiServer(directory / "api"))
+        stack.enter_context(api.controller(CONTROLLERS))
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        namespace = {"metadata": {"name": NAMESPACE, "labels": labels}}
+        api.request("POST", "/api/v1/namespaces", json=namespace)
+        kubelet = stack.enter_context(closing(Kubelet(api, network, directory)))
+        release = Release("waypost", api, kubelet)
+        if scenario == "etcd":
+            use_etcd(release, stack.enter_context(TlsEtcd(directory / "etcd")))
+        elif scenario == "outages":
+            stop_and_start(release)
+            restore_and_recover(release)
+        else:
+            scale(release)
+            log_in(release)
+            add_sync_and_agents(release)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2])

@@ -1,0 +1,29 @@
+"""Tests for the Helm chart, against a real API server and real controllers."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.interop.cached import from_conda
+from tests.interop.sync.servers import Kubernetes
+from tests.system.processes.namespaces import enter
+
+
+@pytest.mark.prove
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to run pods as another user")
+@pytest.mark.parametrize("scenario", ["changes", "outages", "etcd"])
+def test_chart_runs_a_working_registry(
+    scenario: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    programs = (
+        from_conda("helm", "kubernetes-helm"),
+        from_conda("kube-apiserver", Kubernetes.PACKAGE),
+    )
+    for program in programs:
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(program).parent}")
+
+    result = enter("tests.interop.containers.chart_scenario", [str(tmp_path), scenario])
+
+    assert result.returncode == 0, f"{result.stdout}\nThe pods' logs are in {tmp_path}."

@@ -1,0 +1,107 @@
+"""Start applications with their frameworks' own servers. The support matrix restarts them."""
+
+import asyncio
+
+import pytest
+
+import waypost
+from tests.interop.deploy.fleet import COMMANDS, empty_fleet, fleet
+from tests.unit.integrations.callers import caller
+from tests.unit.integrations.replicas import until
+
+AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
+SERVERS = {
+    "fastapi": COMMANDS["fastapi run"],
+    "sanic": "python -m shop.with_sanic",
+    "lifespan off": "uvicorn asgi:app --port 8000 --lifespan off",
+    "trio": "hypercorn asgi:app --bind 127.0.0.1:8000 -k trio",
+    "aiohttp": COMMANDS["aiohttp"],
+    "aiohttp worker": AIOHTTP_WORKER,
+}
+
+
+@pytest.mark.parametrize("server", SERVERS)
+async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
+    async with fleet(SERVERS[server], 2) as there, caller("aiohttp") as call:
+        endpoint, _ = there.client.service("orders")._live.pool.endpoints
+        port = endpoint.instance.port
+        url = f"http://127.0.0.1:{port}/"
+        while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:
+            assert status == 503
+        (there.folder / f"failing-{port}").touch()
+        while endpoint.load_weight == 1:
+            for each in there.ports:  # Failures count only if another instance succeeds.
+                await call("GET", f"http://127.0.0.1:{each}/")
+            await asyncio.sleep(0.02)
+
+        async with there.client.watch("orders") as watch:
+            await watch.take()
+            await there.stop(port)
+            assert (await anext(watch)).record.health == "draining"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        COMMANDS["daphne"],
+        "hypercorn main:app --bind 127.0.0.1:8000 --graceful-timeout 0",
+        "gunicorn main:app -c /dev/null --bind 127.0.0.1:8000 -k asgi",
+        "python -m shop.with_app_runner",
+    ],
+    ids=["daphne", "hypercorn", "gunicorn", "no handler"],
+)
+async def test_running_request_finishes_before_the_server_stops(command: str) -> None:
+    async with (
+        fleet(command, 1) as there,
+        caller("aiohttp", waypost.Balancer(there.client)) as call,
+    ):
+        (port,) = there.ports
+        post = asyncio.ensure_future(call("POST", "http://orders/?takes=3"))
+        await until((there.folder / f"served-{port}").exists)
+        await there.stop(port)
+
+        assert (await post).status == 200
+
+
+async def test_application_that_is_hooked_repeatedly_has_one_instance_per_name() -> None:
+    async with (
+        fleet("hypercorn shop.two_names:app --bind 127.0.0.1:8000 -w 0", 1) as there,
+        there.client.watch("orders") as orders,
+        there.client.watch("billing") as billing,
+    ):
+        await until(lambda: there.client.service("billing").instances)
+        await there.stop(there.ports[0])
+
+        for watch in (orders, billing):
+            assert [(await anext(watch)).kind for _ in range(3)] == ["up", "changed", "down"]
+
+
+async def test_gunicorn_hook_and_application_hook_accept_each_others_calls() -> None:
+    async with empty_fleet("gunicorn billing:app --bind 127.0.0.1:8000", 1) as servers:
+        (servers.folder / "billing.py").write_text(
+            "import shop.wsgi, waypost\napp = waypost.wsgi.registered(shop.wsgi.app, 'billing')"
+        )
+        await servers.start(*servers.ports)
+        await until(lambda: servers.client.service("billing").instances)
+
+        async with caller("httpx", waypost.Balancer(servers.client)) as call:
+            for name in ("orders", "billing"):
+                assert (await call("GET", f"http://{name}/")).status == 200
+
+
+async def test_instance_is_critical_only_while_all_event_loops_are_blocked() -> None:
+    async with fleet("uvicorn shop.blocking:app --port 8000 --workers 2", 1) as there:
+        await until(lambda: len(list(there.folder.glob("serves-*"))) == 2)
+        flags = [each.with_name(f"blocks{each.name[6:]}") for each in there.folder.glob("serves-*")]
+
+        for recovering in flags:
+            for flag in flags:
+                flag.touch()
+            await until(lambda: [each.health for each in there.records] == ["critical"])
+            recovering.unlink()
+            await until(lambda: there.serving)
+
+
+async def test_gunicorn_registers_the_socket_that_other_machines_can_reach() -> None:
+    async with fleet("gunicorn shop.wsgi:app -b 127.0.0.1:0 -b 0.0.0.0:8000", 1) as there:
+        assert there.serving == there.ports

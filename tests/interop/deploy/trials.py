@@ -1,0 +1,206 @@
+"""Run rolling restarts and inject faults under real client traffic, for a configurable length.
+
+python -m tests.interop.deploy.trials [--restarts 100] [--away 60] [SERVER ... | mcp]
+"""
+
+import argparse
+import asyncio
+import itertools
+import logging
+import signal
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import waypost
+from tests.interop.deploy.fleet import COMMANDS, Fleet, fleet
+from tests.unit.integrations.callers import CALLERS, Call, Response, caller
+from tests.unit.integrations.replicas import until
+
+SERVERS = ("uvicorn", "granian", "gunicorn", "hypercorn", "grpc.aio")
+GRPC_CALLERS = ("grpc", "grpc.aio")
+MCP_SERVER = "uvicorn shop.tools:app --port 8000"
+
+
+class Traffic:
+    """Calls at a steady rate, whether or not earlier ones are answered.  A fifth are POSTs."""
+
+    def __init__(self) -> None:
+        self.failed: dict[str, list[str]] = {"GET": [], "POST": []}
+        self.responses: list[str] = []
+        self.is_over = False
+
+    async def run(self, calls: dict[str, Call], per_s: float) -> None:
+        due = time.monotonic()
+        async with asyncio.TaskGroup() as tasks:
+            for number, name in enumerate(itertools.cycle(calls)):
+                if self.is_over:
+                    return
+                tasks.create_task(self._one(name, calls[name], number))
+                due = max(due + 1 / per_s, time.monotonic() - 0.5)
+                await asyncio.sleep(due - time.monotonic())
+
+    async def _one(self, name: str, call: Call, number: int) -> None:
+        method, body = ("GET", None) if number % 5 else ("POST", b"%d" % number)
+        try:
+            response = await call(method, "http://orders/", body)
+            assert response.status == 200, response
+            self.responses.append(response.text)
+        except Exception as error:
+            self.failed[method].append(f"{name}: {error!r} {getattr(error, '__notes__', '')}")
+
+    async def more(self, count: int) -> None:
+        enough = len(self.responses) + count
+        await until(lambda: len(self.responses) >= enough)
+
+
+@asynccontextmanager
+async def traffic(there: Fleet, names: tuple[str, ...], per_s: float) -> AsyncIterator[Traffic]:
+    async with AsyncExitStack() as stack:
+        calls: dict[str, Call] = {}
+        for name in names:  # each has a client of its own, and so must learn of each fault itself
+            if name == "celery":
+                calls[name] = await stack.enter_async_context(_task_sender(there))
+                continue
+            client = await stack.enter_async_context(waypost.connect(there.address, cache_dir=None))
+            balancer = waypost.Balancer(client, idempotent=["/shop/GET"])
+            make = _grpc_caller if "grpc" in name else caller
+            calls[name] = await stack.enter_async_context(make(name, balancer))
+        made = Traffic()
+        task = asyncio.create_task(made.run(calls, per_s))
+        try:
+            await made.more(20)
+            yield made
+        finally:
+            made.is_over = True
+            await task
+
+
+@asynccontextmanager
+async def _grpc_caller(name: str, balancer: waypost.Balancer) -> AsyncIterator[Call]:
+    async def call(method: str, _: str, body: bytes | None) -> Response:
+        if name == "grpc.aio":
+            text = await aio.unary_unary(f"/shop/{method}")(body or b"", timeout=20)
+        else:
+            text = await asyncio.wrap_future(
+                threads.submit(blocking.unary_unary(f"/shop/{method}"), body or b"", 20)
+            )
+        return Response(200, text.decode())
+
+    with waypost.grpc.channel("orders", balancer) as blocking, ThreadPoolExecutor(64) as threads:
+        async with waypost.grpc.aio.channel("orders", balancer) as aio:
+            yield call
+
+
+@asynccontextmanager
+async def _task_sender(there: Fleet) -> AsyncIterator[Call]:
+    from celery import Celery
+
+    async def call(*_: object) -> Response:
+        order = f"task-{next(numbers)}"
+        await asyncio.to_thread(app.send_task, "buy", [order])
+        await until(lambda: f"{order}\n" in posts.read_text())
+        return Response(200, order)
+
+    numbers = itertools.count()
+    (posts := there.folder / "posts").touch()
+    with Celery(broker=there.environment["CELERY_BROKER_URL"]) as app:
+        yield call
+
+
+async def restarts_and_faults(
+    server: str, restarts: int, fault_s: float, away_s: float, per_s: float = 200
+) -> str:
+    names = GRPC_CALLERS if server == "grpc.aio" else CALLERS
+    async with fleet(COMMANDS[server]) as there:
+        began = time.monotonic()
+        async with traffic(there, names, per_s) as calls:
+            for number in range(restarts):
+                port = there.ports[number % 3]
+                await there.stop(port)
+                await there.start(port)
+                assert sorted(there.serving) == sorted(there.ports)
+                if number % 20 == 19:
+                    print(f"{server}: {number + 1} restarts", flush=True)
+            assert calls.failed == {"GET": [], "POST": []}, calls.failed
+            await _faults(there, fault_s, away_s)
+        assert not calls.failed["GET"], calls.failed["GET"][:10]
+        assert not there.posted_twice()
+    count, seconds = len(calls.responses), time.monotonic() - began
+    return (
+        f"{count:,} answers in {seconds:.0f} s; the faults failed {len(calls.failed['POST'])} POSTs"
+    )
+
+
+async def _faults(there: Fleet, fault_s: float, away_s: float) -> None:
+    killed, hung, failing = there.ports
+    there.kill(killed)
+    await there.start(killed)
+    there.signal_all(hung, signal.SIGSTOP)
+    await asyncio.sleep(fault_s)
+    there.signal_all(hung, signal.SIGCONT)
+    (flag := there.folder / f"failing-{failing}").touch()
+    await asyncio.sleep(fault_s)
+    flag.unlink()
+    there.kill(there.registry_port)
+    await asyncio.sleep(away_s)
+    there.spawn(there.registry_port)
+    await until(lambda: there.client.service("orders").source == "follower")
+    await asyncio.sleep(min(away_s, fault_s))
+
+
+async def mcp_kills(kills: int, mode: str = "auto") -> str:
+    """Twenty calls of a read-only tool at a time, and beside them some of one that is not."""
+    from mcp import Client, MCPError
+
+    responses: list[str] = []
+    numbers, is_over = itertools.count(), False
+
+    async def look() -> None:
+        while not is_over:
+            result = await client.call_tool("look")
+            assert not result.is_error
+            responses.append(result.content[0].text)
+
+    async def buy() -> None:
+        while not is_over:
+            with suppress(MCPError):
+                await client.call_tool("buy", {"what": str(next(numbers))})
+
+    async with fleet(f"env STATELESS=1 {MCP_SERVER}") as there:
+        server = waypost.mcp.server("orders", waypost.Balancer(there.client))
+        async with Client(server, mode=mode) as client, asyncio.TaskGroup() as tasks:
+            for work in [look] * 20 + [buy] * 5:
+                tasks.create_task(work())
+            for number in range(kills):
+                port = there.ports[number % 3]
+                await until(lambda port=port: str(port) in responses[-5:])
+                there.kill(port)
+                await there.start(port)
+            is_over = True
+        assert not there.posted_twice()
+    return f"{len(responses):,} calls through {kills} kills"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("servers", nargs="*", default=[*SERVERS, "mcp"], help=", ".join(SERVERS))
+    parser.add_argument("--restarts", type=int, default=100, help="for mcp: kills")
+    parser.add_argument("--away", type=float, default=60, help="seconds without the registry")
+    given = parser.parse_args()
+    logging.getLogger("waypost").setLevel(logging.ERROR)
+    for server in given.servers:
+        trial = (
+            mcp_kills(given.restarts)
+            if server == "mcp"
+            else restarts_and_faults(server, given.restarts, 12, given.away)
+        )
+        print(
+            f"{server}: no idempotent call failed, no other ran twice: {asyncio.run(trial)}",
+            flush=True,
+        )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,228 @@
+"""Third-party DNS clients and proxies, and the backends that the proxies forward to."""
+
+import http.client
+import re
+import subprocess
+import threading
+from collections import Counter
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from tests.interop.lifecycle import FATES, SERVICE
+from tests.interop.program import LOOKS_EVERY_S, Program, installed
+from tests.support.ports import free_ports
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.app import ServerThread
+from waypost._server.config import ServerConfig
+from waypost.model import Health, Instance
+
+HOSTS = {fate: f"127.0.0.{at}" for at, fate in enumerate(FATES, 2)}
+"""Where each instance is."""
+
+
+class Registry:
+    """A context manager that runs an in-memory registry with the DNS API."""
+
+    def __init__(self, settings: DnsSettings | None = None, *, dns_port: int = 0) -> None:
+        self._thread = ServerThread(
+            ServerConfig(
+                native_port=0, http_port=None, dns_port=dns_port, dns=settings or DnsSettings()
+            )
+        )
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        self.dns = self._thread.server.addresses["dns"]
+        self.port = self.dns.rpartition(":")[2]
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._thread.stop()
+
+    def register(
+        self, instance_id: str, host: str, port: int = 80, service: str = SERVICE, **fields: Any
+    ) -> None:
+        instance = Instance(service, instance_id, host, port, **fields)
+        registry = self._thread.server.registry
+        self._thread.submit(registry.register(instance, ttl_ms=0)).result()
+
+    def set_health(self, instance_id: str, health: Health) -> None:
+        registry = self._thread.server.registry
+        self._thread.submit(registry.set_health(SERVICE, instance_id, health)).result()
+
+    def deregister(self, instance_id: str) -> None:
+        registry = self._thread.server.registry
+        self._thread.submit(registry.deregister(SERVICE, instance_id)).result()
+
+
+class Backends:
+    """Servers that say where they are; a context manager."""
+
+    def __init__(self, *places: tuple[str, int]) -> None:
+        """Unless told otherwise, one on each of ``HOSTS``, at one ``port``."""
+        if not places:
+            (port,) = free_ports(1)
+            places = tuple((host, port) for host in HOSTS.values())
+        self._places = places
+        self.port = places[0][1]
+
+    def __enter__(self) -> Self:
+        self._servers = [ThreadingHTTPServer(place, _Here) for place in self._places]
+        self._threads = [
+            threading.Thread(target=each.serve_forever, args=(LOOKS_EVERY_S,))
+            for each in self._servers
+        ]
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        for server, thread in zip(self._servers, self._threads, strict=True):
+            server.shutdown()
+            thread.join()
+            server.server_close()
+
+
+class _Here(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        host, port = self.server.server_address[:2]
+        body = f"{host} {port}".encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+
+class Proxy(Program):
+    """A proxy of others that finds its backends by DNS."""
+
+    def __init__(self, directory: Path, command: list[str], port: int) -> None:
+        super().__init__(directory, command)
+        self._port = port
+
+    def seen(self) -> set[str]:
+        """The hosts of the backends that it calls now, out of a few requests."""
+        return {host for host, _ in self.calls(16)}
+
+    def calls(self, count: int) -> Counter[tuple[str, int]]:
+        """How often it calls each backend in so many requests; none if one of them fails."""
+        found = Counter(self._get() for _ in range(count))
+        if None in found:
+            return Counter()
+        places = {each: each.split() for each in found if each is not None}
+        return Counter({(host, int(port)): found[each] for each, (host, port) in places.items()})
+
+    def _get(self) -> str | None:
+        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=20)
+        try:
+            connection.request("GET", "/")
+            answer = connection.getresponse()
+            return answer.read().decode() if answer.status == 200 else None
+        finally:
+            connection.close()
+
+    def is_ready(self) -> bool:
+        """Whether it listens."""
+        try:
+            self._get()
+        except OSError:
+            return False
+        return True
+
+
+def nginx(directory: Path, backend_port: int, *resolvers: str) -> Proxy:
+    directory.mkdir()
+    (port,) = free_ports(1)
+    config = directory / "nginx.conf"
+    config.write_text(
+        f"""daemon off; master_process off; pid {directory}/pid; error_log stderr;
+        events {{}}
+        http {{
+            access_log off; client_body_temp_path {directory}; proxy_temp_path {directory};
+            fastcgi_temp_path {directory}; uwsgi_temp_path {directory}; scgi_temp_path {directory};
+            resolver {" ".join(resolvers)} valid=1s ipv6=off;
+            server {{
+                listen 127.0.0.1:{port};
+                location / {{
+                    set $service {SERVICE}.service.waypost;
+                    proxy_pass http://$service:{backend_port};
+                }}
+            }}
+        }}"""
+    )
+    command = [installed("nginx", "nginx-light"), "-p", str(directory), "-c", str(config)]
+    return Proxy(directory, command, port)
+
+
+def haproxy(directory: Path, *resolvers: str) -> Proxy:
+    directory.mkdir()
+    (port,) = free_ports(1)
+    config = directory / "haproxy.cfg"
+    servers = "\n".join(f"    nameserver n{at} {each}" for at, each in enumerate(resolvers))
+    config.write_text(
+        f"""
+defaults
+    mode http
+    timeout connect 1s
+    timeout client 5s
+    timeout server 5s
+resolvers waypost
+{servers}
+    accepted_payload_size 8192
+    timeout resolve 200ms
+    timeout retry 200ms
+    hold valid 200ms
+    hold nx 200ms
+    hold obsolete 200ms
+listen web
+    bind 127.0.0.1:{port}
+    http-reuse never
+    server-template web 8 _{SERVICE}._tcp.service.consul resolvers waypost init-addr none
+"""
+    )
+    return Proxy(directory, [installed("haproxy", "haproxy"), "-f", str(config), "-db"], port)
+
+
+def dig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
+    """What dig prints of the answers, a line each."""
+    return _lookup(installed("dig", "bind9-dnsutils"), port, at, *words)
+
+
+def kdig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
+    """What kdig prints of the answers, a line each."""
+    return _lookup(installed("kdig", "knot-dnsutils"), port, at, *words)
+
+
+def code(port: str, *words: str) -> str:
+    """The code of the answer, by dig."""
+    command = [installed("dig", "bind9-dnsutils"), "@127.0.0.1", "-p", port, "+tries=1", *words]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+    found = re.search(r"status: (\w+)", done.stdout)
+    assert found is not None, done.stdout
+    return found[1]
+
+
+def _lookup(command: str, port: str, at: str, *words: str) -> list[str]:
+    done = subprocess.run(
+        [command, f"@{at}", "-p", port, "+short", *words],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=True,
+    )
+    return [line for line in done.stdout.splitlines() if line]

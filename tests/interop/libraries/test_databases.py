@@ -1,0 +1,171 @@
+"""Runs docs/how-to/databases.md with real servers, through a failover and a registry outage."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from tests.interop.cached import from_pypi
+from tests.interop.deploy.fleet import Fleet, empty_fleet
+from tests.interop.libraries.pages import Page
+from tests.interop.program import Program
+from tests.support.network_guard.plugin import guard_environment
+from tests.unit.integrations.replicas import until
+
+PAGE = Page("databases.md")
+_CONSOLE = """
+import json, sys
+for line in sys.stdin:
+    try:
+        result = eval(line)
+    except Exception as error:
+        result = type(error).__name__
+    print(json.dumps(result), flush=True)
+"""
+
+
+class Postgres:
+    name, port, file = "postgres", 5432, "database.py"
+    no_primary = "PoolTimeout"
+    write = """
+def write(timeout=30):
+    with pool.connection(timeout) as connection:
+        connection.execute("CREATE TABLE IF NOT EXISTS items (); INSERT INTO items DEFAULT VALUES")
+        return connection.info.port
+"""
+
+    def __init__(self) -> None:
+        self.packages = [from_pypi("psycopg[binary]==3.3.11", "psycopg-pool==3.3.4")]
+        debian = os.pathsep.join(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
+        if not (program := shutil.which("postgres") or shutil.which("postgres", path=debian)):
+            pytest.skip("needs PostgreSQL (apt-get install postgresql)")
+        self.programs = Path(program).resolve().parent
+        # PostgreSQL refuses to run as root. Changing the user clears the parent-death signal.
+        nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig KILL"
+        self.prefix = f"{nobody if os.geteuid() == 0 else ''} {self.programs}/"
+
+    def command(self, documented: str) -> str:
+        return documented.replace(
+            "postgres -D postgres-data", f"{self.prefix}postgres -k . -D 8000"
+        )
+
+    async def start(self, fleet: Fleet, port: int, primary: int | None) -> None:
+        fleet.folder.chmod(0o777)
+        if primary is None:
+            self._run(fleet, f"initdb -D {port} -U postgres --no-sync")
+        else:
+            source = f"-h 127.0.0.1 -p {primary} -U postgres"
+            self._run(fleet, f"pg_basebackup -D {port} {source} -R -c fast --no-sync")
+        await fleet.start(port)
+        is_ready = [self.programs / "pg_isready", "-qh", "127.0.0.1", "-p", str(port)]
+        await until(lambda: subprocess.call(is_ready) == 0)
+
+    def promote(self, fleet: Fleet, port: int) -> None:
+        self._run(fleet, f"pg_ctl promote -D {port}")
+
+    def _run(self, fleet: Fleet, command: str) -> None:
+        subprocess.run((self.prefix + command).split(), cwd=fleet.folder, check=True)
+
+
+class Redis:
+    name, port, file = "redis", 6379, "cache.py"
+    no_primary = "MasterNotFoundError"
+    packages = ()
+    write = """
+def write(timeout=None):
+    client.incr("items")
+    return client.info("server")["tcp_port"]
+"""
+
+    def command(self, documented: str) -> str:
+        return documented.replace("redis-server", "redis-server 8000.conf")
+
+    async def start(self, fleet: Fleet, port: int, primary: int | None) -> None:
+        replica = f"replicaof 127.0.0.1 {primary}" if primary else ""
+        (fleet.folder / f"{port}.conf").write_text(f'bind 127.0.0.1\nsave ""\n{replica}\n')
+        await fleet.start(port)
+
+    def promote(self, fleet: Fleet, port: int) -> None:
+        with redis.Redis("127.0.0.1", port) as server:
+            server.replicaof("no", "one")
+
+
+@pytest.fixture(params=[Postgres, Redis])
+def database(request: pytest.FixtureRequest) -> Any:
+    return request.param()
+
+
+def servers_of(database: Any) -> Any:
+    """Start a registry for two servers. A fleet's service is named "orders"."""
+    command = PAGE.command(f"waypost register {database.name} ")
+    command = command.replace(database.name, "orders", 1).replace(str(database.port), "8000")
+    return empty_fleet(database.command(command), 2)
+
+
+@contextmanager
+def consumer(database: Any, fleet: Fleet) -> Iterator[Any]:
+    """Run the page's file, and yield an async function that evaluates an expression there."""
+    code = PAGE.files[database.file].replace(f'service("{database.name}")', 'service("orders")')
+    environment = {"WAYPOST": fleet.address, "HOME": str(fleet.folder), "PGUSER": "postgres"}
+    with Program(
+        fleet.folder / "consumer",
+        [sys.executable, "-c", code + database.write + _CONSOLE],
+        env=environment | guard_environment(*database.packages),
+        talks=True,
+    ) as program:
+        yield lambda line: asyncio.to_thread(program.command, line)
+
+
+async def wait_for(evaluate: Any, line: str, expected: object) -> None:
+    async with asyncio.timeout(60):
+        while await evaluate(line) != expected:
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.timeout(600)
+async def test_client_follows_a_failover_to_a_new_server(database: Any) -> None:
+    async with servers_of(database) as fleet:
+        primary, replica = fleet.ports
+        await database.start(fleet, primary, None)
+        with consumer(database, fleet) as evaluate:
+            assert await evaluate("write()") == primary
+            await database.start(fleet, replica, primary)
+            await wait_for(evaluate, "len(servers.instances)", 2)
+
+            fleet.kill(primary)
+            await wait_for(evaluate, "write(0.5)", database.no_primary)
+            database.promote(fleet, replica)
+
+            assert await evaluate("write()") == replica
+            await fleet.stop(replica)  # The consumer's open connections must not block this.
+            assert fleet.processes[replica].returncode == 0
+
+
+@pytest.mark.timeout(600)
+async def test_new_process_follows_a_failover_without_the_registry(database: Any) -> None:
+    async with servers_of(database) as fleet:
+        primary, replica = fleet.ports
+        await database.start(fleet, primary, None)
+        await database.start(fleet, replica, primary)
+        with consumer(database, fleet) as evaluate:
+            assert await evaluate("write()") == primary
+            await until(lambda: any(fleet.folder.glob(".cache/**/*.msgpack")))
+
+        fleet.kill(fleet.registry_port)
+        with consumer(database, fleet) as evaluate:
+            assert await evaluate("write()") == primary
+            assert await evaluate("servers.source") == "disk"
+
+            fleet.kill(primary)
+            await wait_for(evaluate, "write(0.5)", database.no_primary)
+            database.promote(fleet, replica)
+
+            assert await evaluate("write()") == replica

@@ -1,0 +1,91 @@
+"""Test real Nacos clients together with the other APIs, and against a secured registry."""
+
+import re
+from pathlib import Path
+from queue import SimpleQueue
+
+import dns.message
+import dns.query
+import grpc
+import httpx2
+import pytest
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+
+import waypost
+from tests.interop.nacos.programs import Client
+from tests.interop.test_by_tls import Secured, registry  # noqa: F401
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.app import ServerThread
+from waypost._server.config import ServerConfig
+
+pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
+
+
+@pytest.fixture
+def node():
+    thread = ServerThread(ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0))
+    yield thread.start().server
+    thread.stop()
+
+
+def test_java_instances_are_visible_in_every_api_and_vice_versa(node, tmp_path: Path):
+    with (
+        Client("java", tmp_path, node.http_address, 8001) as java,
+        waypost.connect(node.native_address, cache_dir=None) as native,
+    ):
+        java.command("register")
+
+        (found,) = native.service("shop").instances
+        assert (found.port, found.weight, found.zone, found.meta["colour"]) == (
+            8001,
+            3,
+            "east",
+            "red",
+        )
+        (entry,) = httpx2.get(f"http://{node.http_address}/v1/health/service/shop?passing").json()
+        assert entry["Service"]["Weights"]["Passing"] == 3
+        assert entry["Service"]["Meta"]["colour"] == "red"
+        question = dns.message.make_query("shop.service.waypost", "SRV")
+        reply = dns.query.tcp(question, "127.0.0.1", 30, int(node.addresses["dns"].split(":")[1]))
+        assert reply.answer[0][0].port == 8001
+        (locality,) = by_xds(node.addresses["xds"], "shop").endpoints
+        assert locality.locality.zone == "east"
+        assert locality.lb_endpoints[0].endpoint.address.socket_address.port_value == 8001
+
+        native.register("shop", host="127.0.0.1", port=9, weight=7, zone="west", meta={"k": "v"})
+        java.sees(8001, 9)
+        assert re.search(r"port=9, weight=7.0, .*clusterName='west'.*k=v", java.log())
+
+
+def by_xds(address: str, service: str) -> ClusterLoadAssignment:
+    kind = f"type.googleapis.com/{ClusterLoadAssignment.DESCRIPTOR.full_name}"
+    requests = SimpleQueue()
+    requests.put(DiscoveryRequest(type_url=kind, resource_names=[service]).SerializeToString())
+    with grpc.insecure_channel(address) as channel:
+        call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")
+        response = DiscoveryResponse.FromString(next(call(iter(requests.get, None))))
+        requests.put(None)
+    return ClusterLoadAssignment.FromString(response.resources[0].value)
+
+
+@pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])
+def test_a_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
+    port = registry.node.node.ports["http"]  # a persistent instance needs one that is open
+    with Client(
+        kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
+    ) as client:
+        client.command("persist" if kind in ("go", "java") else "register")
+        client.sees(port)
+
+
+def test_java_logs_in_and_registers_over_tls(registry: Secured, tmp_path: Path):  # noqa: F811
+    options = (
+        f"-Dtls.enable=true -Dtls.client.authServer=true -Dtls.client.trustCertPath={registry.ca} "
+        "-Dnacos.remote.client.rpc.tls.enable=true "
+        f"-Dnacos.remote.client.rpc.tls.trustCollectionChainPath=file:{registry.ca}"
+    )
+    env = {"PASSWORD": registry.token, "JAVA_TOOL_OPTIONS": options}
+    with Client("java", tmp_path, f"https://{registry.https}", 8001, **env) as client:
+        client.command("register")
+        client.sees(8001)

@@ -1,0 +1,145 @@
+"""Test the unmodified official Nacos clients against a three-node cluster."""
+
+import asyncio
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx2
+import pytest
+
+from tests.interop.nacos.programs import Client
+from tests.interop.over_http import Api, eventually
+from tests.support.ports import free_ports
+from tests.system.processes.cluster import ClusterProcesses, request
+from waypost._protocol.wire import ClusterRequest
+from waypost._server.interop.nacos.names import read_name
+from waypost.errors import WaypostError
+
+pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
+
+
+def servers(cluster: ClusterProcesses) -> str:
+    return ",".join(node.http for node in cluster.running)
+
+
+def falls_ill_and_is_drained(api: Api, service: str, consumer: Client, stays: int, goes: int):
+    (instance,) = [key for key, one in api.instances(service).items() if one["port"] == goes]
+    for health in ("critical", "draining"):
+        api.set_health(service, instance, health)
+        consumer.sees(stays)
+        api.set_health(service, instance, "passing")
+        consumer.sees(stays, goes)
+
+
+def kill_the_leader_with_its_sessions(cluster: ClusterProcesses, api: Api, service: str) -> None:
+    """Return when the other nodes keep the very same registrations alive."""
+
+    def incarnations() -> dict[str, int]:
+        return {key: one["incarnation"] for key, one in api.instances(service).items()}
+
+    def sessions(node) -> float:
+        return api.metric(node, "waypost_sessions ")
+
+    def are_all_held() -> bool:
+        assert incarnations() == before
+        return sum(map(sessions, cluster.running)) == len(before)
+
+    async def let_lead(node) -> None:
+        while (leader := await cluster.leader()) is not node:
+            with suppress(WaypostError):
+                await request(leader.address, ClusterRequest("transfer", node.name))
+
+    before = incarnations()
+    eventually(are_all_held)
+    busiest = max(cluster.running, key=sessions)
+    asyncio.run(let_lead(busiest))
+    busiest.kill()
+    eventually(are_all_held, patience_s=60)
+
+
+@pytest.mark.parametrize("kind", ["python", "go", "java", "spring", "npm"])
+def test_a_client_follows_a_service_and_survives_the_leader(
+    kind: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    one, other = (Client(kind, tmp_path, servers(cluster), port) for port in free_ports(2))
+    with one, other:
+        one.command("register")
+        other.command("register")
+        one.sees(one.port, other.port, by="find")
+        one.sees(one.port, other.port)
+        falls_ill_and_is_drained(api, "shop", one, one.port, other.port)
+        other.command("leave")
+        one.sees(one.port)
+        other.command("register")
+        one.sees(one.port, other.port)
+
+        kill_the_leader_with_its_sessions(cluster, api, "shop")
+        api.register("shop", "by-another-api", port=9, zone="west")
+        one.sees(one.port, other.port, 9)
+        other.sees(one.port, other.port, 9)
+        other.process.kill()
+        one.sees(one.port, 9)
+
+
+@pytest.mark.parametrize("end", ["kill", "stop"])
+def test_an_instance_outlives_its_node_by_15_s_if_its_client_finds_no_other(
+    end: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    leader = asyncio.run(cluster.leader())
+    with Client("go", tmp_path, leader.http, 8001) as client:
+        client.command("register")
+        began = time.monotonic()
+        getattr(leader, end)()
+
+        eventually(lambda: not api.instances("shop"))
+
+    assert time.monotonic() - began >= 15
+
+
+def test_a_client_keeps_its_instance_while_there_is_no_majority(
+    cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    last, *others = cluster.running
+    with Client("go", tmp_path, last.http, 8001) as client:
+        client.command("register")
+        (before,) = api.instances("shop").values()
+        for node in others:
+            node.kill()
+        url = f"http://{last.http}/api/v1/services/shop"
+        eventually(lambda: httpx2.get(url).json()["age_ms"] > 17_000, str, 60)  # Exceeds the lease.
+        others[0].begin()
+        others[0].wait_ready()
+
+        api.register("shop", "later", port=9)
+        client.sees(8001, 9)
+        eventually(lambda: api.instances("shop")[before["id"]]["revision"] > before["revision"])
+        assert api.instances("shop")[before["id"]]["incarnation"] == before["incarnation"]
+
+
+@pytest.mark.parametrize("mode", ["instance", "interface"])
+def test_dubbo_calls_the_providers_that_are_well_and_survives_the_leader(
+    mode: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    service = "shop" if mode == "instance" else read_name("", "", "providers:Hello::").hashed
+    stays, goes = free_ports(2)
+    with ExitStack() as running:
+
+        def start(port: int) -> Client:
+            client = Client("dubbo", tmp_path, servers(cluster), port, MODE=mode)
+            running.enter_context(client).command("see")
+            return client
+
+        consumer = start(0)  # first, so that the mapping has to be pushed to it
+        start(stays)
+        leaving = start(goes)
+        consumer.sees(stays, goes)
+        leaving.process.terminate()
+        eventually(lambda: len(api.instances(service)) == 1)
+        consumer.sees(stays)
+        leaving.process.wait()
+        start(goes)
+        consumer.sees(stays, goes)
+
+        kill_the_leader_with_its_sessions(cluster, api, service)
+        falls_ill_and_is_drained(api, service, consumer, stays, goes)

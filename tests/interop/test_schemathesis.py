@@ -1,0 +1,116 @@
+"""Send requests generated from ``/openapi.json``, and check the responses against it."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import hypothesis
+import msgspec
+import pytest
+import schemathesis
+
+from tests.unit.server.api.rest.world import opened
+from waypost._server.api.rest.openapi import document
+from waypost._server.api.rest.routes import OPERATIONS
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.dialer import Dialer, NotDialled
+
+CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
+
+
+def described() -> dict[str, Any]:
+    """The description without the inputs whose rules it does not have, and that have own tests.
+
+    These are the target of each kind of check, the descriptions of agents, and the known sites.
+    """
+    schema: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
+    for body in ("Registration", "RegisterItem"):
+        for field in ("checks", "mcp", "a2a"):
+            del schema["components"]["schemas"][body]["properties"][field]
+    # Only a disabled instance has a reason. msgspec cannot describe a rule for two fields.
+    schema["components"]["schemas"]["OverrideBody"]["anyOf"] = [
+        {"properties": {"why": {"const": ""}}},
+        {"properties": {"enabled": {"const": False}}, "required": ["enabled"]},
+    ]
+    for path in ("/api/v1/services", "/api/v1/services/{service}"):
+        parameters = schema["paths"][path]["get"]["parameters"]
+        parameters[:] = [each for each in parameters if each["name"] != "site"]
+    return schema
+
+
+# An event stream has no end, so nothing here would ever have read it.
+SCHEMA = (
+    schemathesis.openapi.from_dict(described())
+    .exclude(path="/api/v1/watch")
+    .exclude(path=CHECK, method="PUT")
+    # No schema says which texts are moments, or keys.
+    .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
+    .exclude(path="/api/v1/keys", method="POST")
+    # A schema cannot require that shares add up to 100, or that steps increase.
+    .exclude(path_regex="/(splits|rollouts)/", method="PUT")
+)
+SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
+
+
+@SCHEMA.hook
+def map_body(context: schemathesis.HookContext, body: object) -> object:
+    """Make valid what JSON Schema has no words to rule out.
+
+    1.0 is a whole number to it, and ``str.isprintable`` nothing that a pattern could say.
+    """
+    match body:
+        case str():
+            return "".join(c if c.isprintable() or c < "\xa1" else "x" for c in body)
+        case float() if body.is_integer():
+            return int(body)
+        case dict():
+            return {map_body(context, key): map_body(context, value) for key, value in body.items()}
+        case list():
+            return [map_body(context, value) for value in body]
+        case _:
+            return body
+
+
+class OfflineDialer(Dialer):
+    """Keeps the node from looking up or connecting to the generated hosts."""
+
+    async def load_names(self, host: str, registered_from: str) -> None:
+        pass
+
+    async def dial(self, host: str, registered_from: str, talk: object) -> NoReturn:
+        raise NotDialled("Connections are disabled in this test.")
+
+
+@pytest.fixture(scope="module")
+def base_url() -> Iterator[str]:
+    """A server on a loop and a thread of its own: the requests below are blocking ones."""
+    started = threading.Event()
+    found: list[str] = []
+    loop = asyncio.new_event_loop()
+    stopping = asyncio.Event()
+
+    async def serve() -> None:
+        async with opened(lambda node: NodeRegistry(node, OfflineDialer())) as world:
+            found.append(f"http://{world.host}:{world.port}")
+            started.set()
+            await stopping.wait()
+
+    thread = threading.Thread(target=lambda: loop.run_until_complete(serve()))
+    thread.start()
+    assert started.wait(10)
+    yield found[0]
+    loop.call_soon_threadsafe(stopping.set)
+    thread.join()
+    loop.close()
+
+
+@SCHEMA.parametrize()
+@hypothesis.settings(
+    max_examples=40,
+    deadline=None,
+    database=None,
+    suppress_health_check=list(hypothesis.HealthCheck),
+)
+def test_every_answer_is_as_described(case: schemathesis.Case, base_url: str) -> None:
+    case.call_and_validate(base_url=base_url)

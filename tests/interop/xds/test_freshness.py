@@ -1,0 +1,62 @@
+"""An xDS client that moves to another node never receives an older state."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+from envoy.service.discovery.v3 import discovery_pb2
+
+from tests.interop.over_http import Api, eventually
+from tests.system.processes.cluster import ClusterProcesses
+from waypost._server.api.xds.resources import EDS
+from waypost._server.api.xds.server import SERVICE
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
+    with ClusterProcesses(tmp_path, "--xds-port", "0").started() as processes:
+        yield processes
+
+
+def version_received(address: str, version: str) -> str:
+    """What a node tells a client that has this version from another."""
+    request = discovery_pb2.DiscoveryRequest(
+        type_url=EDS, resource_names=["orders"], version_info=version
+    )
+    with grpc.insecure_channel(address) as channel:
+        method = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")
+        call = method(iter([request.SerializeToString()]), timeout=20)
+        return str(discovery_pb2.DiscoveryResponse.FromString(next(call)).version_info)
+
+
+def has_leader_contact(address: str) -> bool:
+    """Whether a node answers at all: just started, it sends its clients elsewhere."""
+    try:
+        return bool(version_received(address, ""))
+    except grpc.RpcError as error:
+        if "no contact with a leader yet" not in str(error):
+            raise
+        return False
+
+
+def test_a_node_that_is_behind_what_the_client_knows_sends_it_elsewhere(
+    cluster: ClusterProcesses, api: Api
+) -> None:
+    api.register("orders", "a")
+    nodes = [node.xds for node in cluster.nodes.values()]
+    for node in nodes:
+        eventually(lambda node=node: has_leader_contact(node))  # type: ignore[misc]
+
+    reported = version_received(nodes[0], "")
+    name, _, revision = reported.rpartition(".")
+    for node in nodes:  # each of them gets there
+        assert int(version_received(node, reported).rpartition(".")[2]) >= int(revision)
+
+    with pytest.raises(grpc.RpcError) as failed:
+        version_received(nodes[1], f"{name}.{int(revision) + 1_000_000}")
+    assert failed.value.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
+    assert "Try again in a moment, or use another node" in str(failed.value)
+
+    # The revision of another registry says nothing about this one.
+    assert version_received(nodes[1], f"feedfacefeedface.{int(revision) + 1_000_000}")

@@ -1,0 +1,114 @@
+"""Test that real xDS clients follow a split, and that changing it fails no call."""
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.interop.over_http import eventually
+from tests.interop.xds import test_details
+from tests.interop.xds.clients import Caller, Envoy
+from tests.interop.xds.test_details import ALL, Make, Node
+
+node = test_details.node
+KINDS: dict[str, Make] = {
+    **ALL,
+    "envoy-sotw": lambda directory, nodes, name: Envoy(directory, nodes, name, "GRPC"),
+}
+pytestmark = [pytest.mark.parametrize("kind", KINDS), pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def caller(kind: str, node: Node, tmp_path: Path) -> Iterator[Caller]:
+    """Return a client of ``orders``, whose instance a has version 1, and b and c version 2."""
+    http = kind.startswith("envoy")
+    node.register("orders", "a", version="1", zone="north", http=http)
+    node.register("orders", "b", version="2", zone="north", weight=1, http=http)
+    node.register("orders", "c", version="2", zone="south", weight=3, http=http)
+    with KINDS[kind](tmp_path / "client", node.xds, "orders") as caller:
+        eventually(lambda: set(caller.call(30)) == set("abc"), caller.log)
+        yield caller
+
+
+class Load:
+    """The results of calls that a thread makes without a pause."""
+
+    def __init__(self) -> None:
+        self.total = Counter[str]()
+        self.batches: list[set[str]] = []
+
+    def reaches(self, providers: str) -> None:
+        """Wait until a batch of later calls has reached exactly these providers."""
+        start = len(self.batches) + 1
+        eventually(lambda: set(providers) in self.batches[start:], lambda: self.batches[-3:])
+
+
+@contextmanager
+def under_load(caller: Caller, pin: str = "") -> Iterator[Load]:
+    load, is_over = Load(), threading.Event()
+
+    def call() -> None:
+        while not is_over.is_set():
+            counts = caller.call(40, pin)
+            load.total.update(counts)
+            load.batches.append(set(counts))
+
+    with ThreadPoolExecutor() as pool:
+        calling = pool.submit(call)
+        try:
+            yield load
+        finally:
+            is_over.set()
+        calling.result()
+
+
+def test_split_is_accurate_to_one_percentage_point(kind: str, node: Node, caller: Caller) -> None:
+    node.split({"1": 90, "2": 10})
+    eventually(lambda: caller.call(100).get("a", 0) > 80, caller.log)
+
+    calls = 1_000 if kind.startswith("envoy") else 20_000  # Only gRPC picks at random.
+    counts = caller.call(calls)
+
+    print(counts)
+    shares = {name: 100 * count / calls for name, count in counts.items()}
+    assert shares == pytest.approx({"a": 90, "b": 2.5, "c": 7.5}, abs=1)
+
+
+def test_no_call_fails_while_the_split_changes(kind: str, node: Node, caller: Caller) -> None:
+    with under_load(caller) as load:
+        for allows_pinning in (False, True):
+            for shares, providers in (
+                ({"1": 100}, "a"),
+                ({"2": 100}, "bc"),
+                ({"1": 50, "2": 50}, "abc"),
+                ({"1": 100, "2": 0}, "a"),
+                ({"3": 100}, "abc"),
+                ({"2": 1, "3": 99}, "bc"),
+                ({}, "abc"),
+            ):
+                node.split(shares, allows_pinning=allows_pinning)
+                load.reaches(providers)
+        node.split({"1": 100}, allows_pinning=True)
+        for health, providers in (("critical", "bc"), ("passing", "a")):
+            node.register("orders", "a", version="1", health=health, http=kind.startswith("envoy"))
+            load.reaches(providers)
+
+    assert set(load.total) == set("abc"), load.total
+
+
+def test_header_pins_a_call_only_while_the_rule_allows_it(node: Node, caller: Caller) -> None:
+    with under_load(caller, pin="2") as load:
+        for _ in range(3):
+            node.split({"1": 100})
+            load.reaches("a")
+            node.split({"1": 100}, allows_pinning=True)
+            load.reaches("bc")
+
+    assert set(load.total) == set("abc"), load.total
+    assert caller.call(20) == {"a": 20}
+    (failure,) = caller.call(3, pin="3")
+    assert failure.startswith(("UNAVAILABLE", "503"))

@@ -1,0 +1,1 @@
+"""The helpers that the tests of all lanes share."""

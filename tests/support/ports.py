@@ -1,0 +1,14 @@
+"""Loopback ports that parallel tests cannot take from each other.
+
+Prefer port 0 where a server reports the port that it was given. ``free_ports`` is for a port that
+must be known in advance, must survive a restart, or must refuse connections.
+"""
+
+from waypost._cli.demo.ports import free_ports
+
+__all__ = ["free_port", "free_ports"]
+
+
+def free_port() -> int:
+    """Reserve and return one unused port."""
+    return free_ports(1)[0]

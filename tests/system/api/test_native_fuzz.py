@@ -1,0 +1,337 @@
+"""Hostile input neither raises in the event loop nor disturbs other clients.
+
+Each case runs several hostile connections against one node while a normal client resolves and
+writes. Afterward, the node must retain no state for those connections. The input is random bytes,
+valid exchanges with a few mutations, or well-formed bodies of the wrong type. Random cases are
+seeded, and a failure reports its seed.
+"""
+
+import asyncio
+import gc
+import random
+import struct
+import tracemalloc
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+import uvloop
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.unit.server.api.native.peer import Peer
+from tests.unit.server.api.native.world import World, opened, until
+from waypost._protocol import wire
+from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
+from waypost._protocol.frames import encode_frame
+from waypost.model import Instance, Query
+
+KINDS = sorted(
+    each
+    for name, each in vars(wire).items()
+    if name.isupper() and isinstance(each, int) and each < 60
+)
+REQUESTS = [kind for kind in KINDS if kind < wire.WELCOME]
+
+# What hostile clients say
+
+
+def random_frames(rng: random.Random) -> list[bytes]:
+    """A valid conversation that touches every request."""
+    service = rng.choice(["orders", "fuzz", "team-a/fuzz"])
+    session = f"fuzz-{rng.randrange(4)}"
+    instance = Instance(service, f"f-{rng.randrange(8)}", "127.0.0.1", rng.randrange(1, 65_536))
+    bodies: list[tuple[int, Any]] = [
+        (wire.ATTACH, wire.AttachSession(session, rng.choice([500, 9_000]), 0)),
+        (wire.WRITE, [Register(instance, session), Register(instance)]),
+        (wire.WATCH, wire.Watch(rng.choice(["", service]), rng.randrange(-1, 50))),
+        (wire.SEEN, rng.randrange(100)),
+        (wire.RESOLVE, wire.Resolve(service, Query(tags=("x",)))),
+        (wire.RESOLVE, wire.Resolve(service, consistency="linearizable", max_stale_ms=0)),
+        (wire.WRITE, [SetHealth(service, instance.id, "critical", "because")]),
+        (wire.LIST, None),
+        (wire.LOAD, (service, instance.id, 1, 0, 0.1)),
+        (wire.TRAFFIC, ("fuzz", 5_000, {service: [(instance.id, "", (3, 1, {7: 2}))]})),
+        (wire.INSPECT, wire.Inspect(rng.choice(["history", "at", "overview"]), service)),
+        (wire.ROLLOUT, (service, rng.choice(["start", "status", "abort"]), "2")),
+        (wire.STATUS, None),
+        (wire.CERTIFICATE, None),
+        (wire.LOGIN, "e30.e30."),
+        (wire.CLUSTER, wire.ClusterRequest("status")),
+        (wire.ACCESS, wire.AccessRequest("list")),
+        (wire.VERIFY, wire.Verify(service, instance.id)),
+        (wire.DRAIN, wire.Drain(service, instance.id, rng.randrange(20))),
+        (wire.WRITE, [Deregister(service, instance.id)]),
+        (wire.AGENT_DNS, wire.AgentQuery("m1", rng.randbytes(20), False)),
+        (wire.PING, None),
+        (wire.PONG, None),
+        (wire.UNWATCH, None),
+        (wire.DETACH, session),
+    ]
+    if rng.random() < 0.5:
+        rng.shuffle(bodies)
+    frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, "fuzz")))]
+    for kind, body in bodies:
+        frame_id = rng.choice([0, 3, 7, rng.randrange(1 << 32)])
+        frames.append(encode_frame(kind, frame_id, b"" if body is None else wire.encode(body)))
+    return frames
+
+
+def random_bytes(rng: random.Random) -> bytes:
+    hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
+    return (hello if rng.random() < 0.7 else b"") + rng.randbytes(rng.randrange(2_000))
+
+
+def mutated(rng: random.Random) -> bytes:
+    """A valid conversation in which something is changed, lost, doubled or cut."""
+    frames = random_frames(rng)
+    for _ in range(rng.randrange(1, 4)):
+        at = rng.randrange(len(frames))
+        frame = bytearray(frames[at])
+        match rng.randrange(7):
+            case 0:
+                frame[rng.randrange(len(frame))] = rng.randrange(256)
+            case 1:
+                del frame[rng.randrange(9, len(frame) + 1) :]
+            case 2:
+                frame[4] = rng.choice(KINDS)
+            case 3:
+                struct.pack_into(">I", frame, 0, max(0, len(frame) - 4 + rng.randrange(-9, 9)))
+            case 4:
+                frames.insert(at, bytes(frame))
+            case 5:
+                frame[9:] = rng.randbytes(rng.randrange(64))
+                struct.pack_into(">I", frame, 0, len(frame) - 4)
+            case _:
+                frames.insert(rng.randrange(len(frames)), frames.pop(at))
+                continue
+        frames[at] = bytes(frame)
+    return b"".join(frames)
+
+
+def value(rng: random.Random, depth: int = 0) -> Any:
+    """Any value of MessagePack, those at the limits above all."""
+    scalars: list[Callable[[], Any]] = [
+        lambda: None,
+        lambda: rng.random() < 0.5,
+        lambda: rng.choice([0, 1, -1, 127, 2**31, 2**63 - 1, -(2**63), 2**64 - 1]),
+        lambda: rng.choice([0.0, -0.0, 1e308, float("inf"), float("nan")]),
+        lambda: rng.choice(["", "orders", "fuzz", "x" * 1_000, "\0", "ä/ö", "resolvable", "any"]),
+        lambda: rng.randbytes(rng.randrange(20)),
+    ]
+    if depth < 4 and rng.random() < 0.4:
+        if rng.random() < 0.8:
+            return [value(rng, depth + 1) for _ in range(rng.randrange(14))]
+        return {rng.choice(["a", "b", ""]): value(rng, depth + 1) for _ in range(3)}
+    return rng.choice(scalars)()
+
+
+def near(rng: random.Random, body: Any) -> Any:
+    """A valid body in which one field is something else."""
+    plain = msgspec.to_builtins(body)
+    at = plain
+    while isinstance(at, list) and at:
+        index = rng.randrange(len(at))
+        if not isinstance(at[index], list) or not at[index] or rng.random() < 0.3:
+            at[index] = value(rng)
+            return plain
+        at = at[index]
+    return value(rng)
+
+
+def odd_bodies(rng: random.Random) -> bytes:
+    """Well-formed frames for every kind, with bodies of any shape."""
+    instance = Instance("fuzz", "f-1", "127.0.0.1", 80, 1.0, "z", "v", ("t",), {"k": "v"})
+    templates: dict[int, Any] = {
+        wire.HELLO: wire.Hello(1, "fuzz"),
+        wire.WRITE: [Register(instance), Attach("s", "local", 1_000, 0)],
+        wire.ATTACH: wire.AttachSession("s", 1_000, 0),
+        wire.DETACH: "s",
+        wire.RESOLVE: wire.Resolve("fuzz"),
+        wire.WATCH: wire.Watch("fuzz"),
+        wire.EXPIRED: "fuzz",
+        wire.SEEN: 1,
+        wire.DRAIN: wire.Drain("fuzz", "f-1", 10),
+        wire.VERIFY: wire.Verify("fuzz", "f-1"),
+    }
+    frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))]
+    for _ in range(20):
+        kind = rng.choice(REQUESTS) if rng.random() < 0.9 else rng.randrange(256)
+        body = value(rng)
+        if kind in templates and rng.random() < 0.7:
+            body = near(rng, templates[kind])
+        frames.append(encode_frame(kind, rng.choice([0, 7, 2**32 - 1]), wire.encode(body)))
+    return b"".join(frames)
+
+
+# How they say it
+
+
+async def play(world: World, seed: float, make_input: Callable[[random.Random], bytes]) -> None:
+    """Say something in pieces, read or do not read, and leave in one way or another."""
+    rng = random.Random(seed)
+    data = make_input(rng)
+    peer = await world.connect(hello=False, receive_bytes=rng.choice([0, 4_096]))
+    at = 0
+    while at < len(data):
+        step = rng.choice([1, 2, 9, 100, len(data)])
+        peer.raw(data[at : at + step])
+        at += step
+        if rng.random() < 0.2:
+            await asyncio.sleep(0)
+    if rng.random() < 0.5:
+        await listen(peer)
+    if rng.random() < 0.5:
+        peer.close()
+    else:
+        peer.abort()
+
+
+async def listen(peer: Peer) -> None:
+    """Read what comes at once; everything must be a frame of the protocol."""
+    try:
+        async with asyncio.timeout(0.005):
+            while True:
+                kind, _, body = await peer.frame()
+                assert kind in KINDS
+                if kind == wire.FAULT:
+                    assert wire.decode_fault(body).message
+    except (TimeoutError, EOFError, ConnectionError):
+        pass
+
+
+async def serve_on(world: World, good: Peer, n: int) -> None:
+    """The well-behaved client is served as if nobody else were there."""
+    good.is_polite = True
+    await good.register("good", f"g-{n % 10}", version=str(n))
+    resolved = await good.resolve("good")
+    assert {r.instance.id: r.instance.version for r in resolved.records}[f"g-{n % 10}"] == str(n)
+
+
+async def leave_nothing(world: World, good: Peer) -> None:
+    """Every trace of the hostile clients is gone, at the latest with their leases."""
+    await until(lambda: len(world.server.connections) == 1)
+    await until(lambda: len(world.node.observers.watches) == 0)
+    for _ in range(10):
+        await world.advance(1)
+        await good.fence()
+    assert len(world.node.sessions) == 0
+    assert len(world.node.catalog.sessions) == 0
+    assert world.node.replica.waiting_commands == 0
+    assert world.node.replica.waiting_bytes == 0
+    await serve_on(world, good, 0)
+    assert world.loop_errors == []
+
+
+INPUTS: dict[str, Callable[[random.Random], bytes]] = {
+    "random bytes": random_bytes,
+    "mutated conversations": mutated,
+    "odd bodies": odd_bodies,
+}
+
+
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
+@pytest.mark.parametrize("make_input", INPUTS.values(), ids=INPUTS)
+@pytest.mark.parametrize("seed", range(2))
+async def test_hostile_clients_do_not_disturb_other_clients(
+    seed: int, make_input: Callable[[random.Random], bytes]
+) -> None:
+    rng = random.Random(seed)
+    async with opened() as world, asyncio.timeout(100):
+        good = await world.connect()
+        for n in range(40):
+            hostile = [play(world, rng.random(), make_input) for _ in range(3)]
+            await asyncio.gather(serve_on(world, good, n), *hostile)
+            await world.advance(rng.choice([0.1, 1, 4]), look=True)
+            await good.fence()
+        await leave_nothing(world, good)
+
+
+RESPONSES = {
+    wire.LOAD: {wire.PACE},
+    wire.TRAFFIC: {wire.PACE},
+    wire.INSPECT: {wire.PIECE},
+    wire.ROLLOUT: {wire.PIECE},
+    wire.HELLO: {wire.WELCOME},
+    wire.WRITE: {wire.OUTCOMES},
+    wire.ATTACH: {wire.OUTCOMES},
+    wire.DETACH: {wire.OUTCOMES},
+    wire.RESOLVE: {wire.RESOLVED},
+    wire.EXPIRED: {wire.RESOLVED},
+    wire.LIST: {wire.SERVICES},
+    wire.WATCH: {wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK},
+    wire.DRAIN: {wire.DRAINED},
+    wire.VERIFY: {wire.VERIFIED},
+    wire.STATUS: {wire.STATE},
+    wire.CLUSTER: {wire.MEMBERS},
+    wire.CHECKS: {wire.CHECKED},
+    wire.BACKUP: {wire.PIECE},
+    wire.AUDIT: {wire.PIECE},
+    wire.SIGHTINGS: {wire.PIECE},
+    wire.ACCESS: {wire.ALLOWED},
+    wire.CERTIFICATE: {wire.PIECE},
+    wire.LOGIN: {wire.PIECE},
+    wire.AGENT_REPORT: {wire.PIECE},
+    wire.AGENT_DNS: {wire.PIECE},
+    wire.PING: {wire.PONG},
+}
+WITHOUT_RESPONSE = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
+
+bodies = st.binary(max_size=40) | st.recursive(
+    st.none() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=10),
+    lambda inner: st.lists(inner, max_size=12),
+    max_leaves=20,
+).map(msgspec.msgpack.encode)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from([*REQUESTS, wire.WELCOME, 255]), bodies), max_size=12))
+async def test_every_request_has_one_answer_and_it_is_of_its_kind(
+    data: list[tuple[int, bytes]],
+) -> None:
+    async with opened() as world:
+        peer = await world.connect()
+        for n, (kind, body) in enumerate(data, start=1_000):
+            peer.raw(encode_frame(kind, n, body))
+            received: list[int] = []
+            if kind not in WITHOUT_RESPONSE:
+                while not received:
+                    received_kind, received_id, _ = await peer.frame()
+                    if (received_kind, received_id) == (wire.FAULT, 0):
+                        assert kind == wire.HELLO
+                        assert await peer.receives_eof()
+                        return
+                    if received_id == n:
+                        received.append(received_kind)
+            received += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
+            allowed = RESPONSES.get(kind, set()) | {wire.FAULT}
+            assert len(received) <= 1 if kind in WITHOUT_RESPONSE else len(received) == 1
+            assert set(received) <= allowed
+
+
+async def test_hostile_clients_leave_no_memory_behind() -> None:
+    async with opened() as world, asyncio.timeout(100):
+        good = await world.connect()
+        sizes: list[int] = []
+        objects: list[int] = []
+        for _ in range(3):
+            rng = random.Random(3)  # the same each time
+            for n in range(30):
+                hostile = [play(world, rng.random(), make_input) for make_input in INPUTS.values()]
+                await asyncio.gather(serve_on(world, good, n), *hostile)
+                await world.advance(1, look=True)
+                await good.fence()
+            await leave_nothing(world, good)
+            del world.peers[1:]
+            gc.collect()
+            if not tracemalloc.is_tracing():
+                tracemalloc.start()  # from the second round on: the first filled every cache
+            else:
+                sizes.append(tracemalloc.get_traced_memory()[0])
+            objects.append(len(gc.get_objects()))
+        tracemalloc.stop()
+        assert sizes[-1] - sizes[0] < 200_000, sizes
+        assert objects[-1] - objects[-2] < 200, objects

@@ -1,0 +1,59 @@
+"""Check the examples in docs/how-to/http.md against a running node."""
+
+import asyncio
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.ports import free_ports
+from tests.system.security.secured import connection_string_for
+from tests.unit.server.api.mounted import mounted
+from tests.unit.server.api.rest.world import World
+from waypost._server.cluster.startup import NodeConfig
+
+pytestmark = pytest.mark.processes  # The examples run curl.
+
+PAGE = (ROOT / "docs/how-to/http.md").read_text()
+OPEN, SECURED = PAGE.split("## Use a secured registry")
+_EXAMPLE = re.compile(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)\n(.*?)(?=^\$ |\Z)", re.DOTALL | re.MULTILINE)
+
+
+def examples(text: str) -> list[tuple[str, str]]:
+    """Return each command with its expected output."""
+    blocks = re.findall(r"```console\n(.*?)```", text, re.DOTALL)
+    return [example for block in blocks for example in _EXAMPLE.findall(block)]
+
+
+def pattern_of(expected: str) -> re.Pattern[str]:
+    """Compile an expected output, in which whitespace is ignored and ``...`` matches anything."""
+    parts = re.sub(r"\s", "", expected).split("...")
+    return re.compile(".*?".join(map(re.escape, parts)), re.DOTALL)
+
+
+async def run_examples(text: str, directory: Path, **variables: str) -> None:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "no_proxy": "*", **variables}
+    (unused_port,) = free_ports(1)
+    assert len(examples(text)) > 3
+    for command, expected in examples(re.sub(r"\b8000\b", str(unused_port), text)):
+        process = await asyncio.create_subprocess_shell(
+            command, stdout=asyncio.subprocess.PIPE, env=environment, cwd=directory
+        )
+        printed = (await process.communicate())[0].decode()
+        assert pattern_of(expected).fullmatch(re.sub(r"\s", "", printed)), f"$ {command}\n{printed}"
+
+
+async def test_examples_for_an_open_registry(world: World, tmp_path: Path) -> None:
+    await run_examples(OPEN.replace("localhost:8500", f"{world.host}:{world.port}"), tmp_path)
+
+
+async def test_examples_for_a_secured_registry(tmp_path: Path) -> None:
+    config = NodeConfig(data_dir=str(tmp_path / "data"), must_be_secured=True)
+    async with mounted(config, https_port=0) as there:
+        port = there.server.addresses["https"].rpartition(":")[2]
+        text = SECURED.replace("localhost:8501", f"localhost:{port}")
+        await run_examples(text, tmp_path, WAYPOST=connection_string_for(there.server))

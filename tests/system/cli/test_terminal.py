@@ -1,0 +1,220 @@
+"""Control characters in untrusted text are escaped in terminal output and in logs."""
+
+import asyncio
+import json
+import logging
+import re
+import socket
+import sys
+import threading
+import unicodedata
+from collections.abc import Callable, Iterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rich.console import Console
+
+from tests.system.cli.programs import Stream, World
+from tests.unit.client.scripted import Responder, scripted
+from waypost._cli import output, top
+from waypost._cli.serve.log import OneLine
+from waypost._cli.terminal import echo, visible, warn
+from waypost._protocol import wire
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.health_checks import Check, CheckState
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
+from waypost.model import Instance, Record
+
+NASTY = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
+CONTROL_CHARACTERS = [
+    chr(code) for code in (*range(32), *range(0x7F, 0xA0), 0x2028, 0x2029, 0x202E, 0x2067)
+]
+
+texts = st.text(st.characters() | st.sampled_from(CONTROL_CHARACTERS))
+
+
+def control_characters(shown: str) -> list[str]:
+    """What a terminal would obey, but for ends of lines."""
+    kinds = ("Cc", "Zl", "Zp", "Cs")
+    turns = {"LRE", "RLE", "LRO", "RLO", "LRI", "RLI", "FSI", "PDF", "PDI"}
+    return [
+        each
+        for each in shown
+        if each != "\n"
+        and (unicodedata.category(each) in kinds or unicodedata.bidirectional(each) in turns)
+    ]
+
+
+def record(text: str) -> Record:
+    instance = Instance(
+        text, text, text, 80, zone=text, version=text, tags=(text,), meta={text: text}
+    )
+    return Record(instance, "passing", 0, text, False, "", 1)
+
+
+def printed(write: Callable[[], None]) -> str:
+    """What this prints where no colours are wanted."""
+    stream = Stream()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "stdout", stream)
+        patch.setattr(sys, "stderr", stream)
+        write()
+    return stream.text
+
+
+@given(texts)
+def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -> None:
+    def write() -> None:
+        output.print_instances([record(text)], note=text)
+        output.print_table((text, "B", "C"), [(text, output.styled(text, "red"), text)])
+        output.print_line(text, output.styled(text, "dim"))
+        output.print_warning(text)
+        echo(text)
+        warn(text)
+
+    assert control_characters(printed(write)) == []
+
+
+@given(texts)
+def test_a_message_about_what_a_stranger_wrote_is_one_line(text: str) -> None:
+    assert len(printed(lambda: warn(text)).splitlines()) == 1
+    assert len(printed(lambda: echo(f"- {text}")).splitlines()) == 1
+
+
+@given(texts, texts)
+def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -> None:
+    try:
+        raise ValueError(error)
+    except ValueError:
+        failed = logging.LogRecord(text, 40, "", 1, "%s left", (text,), sys.exc_info())
+
+    line = OneLine().format(failed)
+
+    assert control_characters(line + "\n") == []
+    assert len(line.splitlines()) == 1
+
+
+def test_bootstrap_request_cannot_inject_log_lines(
+    world: World,
+) -> None:
+    request = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
+    with world.serving("--data-dir", str(world.directory / "data")) as running:
+        host, port = running.native.rsplit(":", 1)
+        with socket.create_connection((host, int(port))) as unauthenticated:
+            unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(request)))
+            running.wait_for_error("is joining.\n")
+        log = running.stop().err
+
+    assert control_characters(log) == []
+    assert all(re.match(r"\d{4}-\d\d-\d\dT\S+Z [A-Z]+ waypost", line) for line in log.splitlines())
+
+
+@given(texts.filter(lambda text: text.isascii() or text.encode(errors="ignore").decode() == text))
+def test_json_means_what_was_written_and_is_not_obeyed_either(text: str) -> None:
+    line = printed(lambda: output.print_json({"why": text}))
+
+    assert json.loads(line) == {"why": text}
+    assert control_characters(line) == []
+
+
+@pytest.mark.parametrize("text", ["größer", "サービス", "👩‍🚀 v2", "שירות", "C:\\x1b", ""])
+def test_printable_text_is_not_escaped(text: str) -> None:
+    assert visible(text) == text
+
+
+@pytest.fixture(scope="module")
+def nasty_node() -> Iterator[str]:
+    """A node that answers everything with text that a terminal would obey."""
+    check = CheckState(
+        "web", "w1", "", Check(id=NASTY, kind="tcp", target="a:1"), "critical", NASTY, 0, 1
+    )
+    status = wire.NodeStatus(
+        NASTY, NASTY, NASTY, NASTY, NASTY, NASTY, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [NASTY],
+        unready_reason=NASTY,
+    )  # fmt: skip
+    member = wire.MemberView(NASTY, 1, NASTY, "leader", True, 1, 0)
+    cluster = wire.ClusterState(NASTY, NASTY, NASTY, 1, True, NASTY, 1, 1, [member], NASTY)
+    responses: dict[int, tuple[int, object]] = {
+        wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(NASTY)])),
+        wire.LIST: (
+            wire.SERVICES,
+            wire.Services(1, 0, "follower", [wire.ServiceSummary(NASTY, 1, 1, 1)]),
+        ),
+        wire.CHECKS: (wire.CHECKED, wire.Checked(1, [check], 1)),
+        wire.STATUS: (wire.STATE, status),
+        wire.CLUSTER: (wire.MEMBERS, cluster),
+        wire.WRITE: (wire.FAULT, wire.Fault("rejected", NASTY)),
+        wire.DRAIN: (wire.FAULT, wire.Fault("unknown-instance", NASTY)),
+    }
+
+    def respond_with(kind: int, value: object) -> Responder:
+        return lambda peer, frame_id, _: peer.send(kind, frame_id, value)
+
+    address: list[str] = []
+    is_up = threading.Event()
+    loop = asyncio.new_event_loop()
+    is_over = asyncio.Event()
+
+    async def serve() -> None:
+        async with scripted() as node:
+            node.responders |= {
+                request: respond_with(*response) for request, response in responses.items()
+            }
+            address.append(str(node.address))
+            is_up.set()
+            await is_over.wait()
+
+    thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
+    thread.start()
+    is_up.wait()
+    yield address[0]
+    loop.call_soon_threadsafe(is_over.set)
+    thread.join()
+    loop.close()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "resolve web",
+        "resolve web --one",
+        "services",
+        "checks web",
+        "status",
+        "cluster status",
+        "deregister web w1",
+        "drain web w1",
+    ],
+)
+def test_every_command_shows_what_a_strange_registry_says(
+    world: World, nasty_node: str, command: str
+) -> None:
+    for shown in (
+        world.show(*command.split(), server=nasty_node),
+        world.run(*command.split(), server=nasty_node),
+    ):
+        output = shown.out + shown.err
+        assert "owned" in output
+        assert control_characters(output) == []
+        assert "health  passing" not in [line.strip() for line in output.splitlines()]
+
+
+@pytest.mark.parametrize("length", [12, 24, 36])
+def test_instance_ids_do_not_wrap_at_80_columns(
+    monkeypatch: pytest.MonkeyPatch, length: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    instance_id, why = "0123456789ab" * (length // 12), "the check failed " * 8
+
+    def write() -> None:
+        output.print_table(("TIME", "INSTANCE", "REASON"), [("02:50:00", instance_id, why)])
+        audited = f"service=orders id={instance_id}", why, why
+        output.print_table(("DETAILS", "EVENT", "ERROR"), [audited])
+        Console().print(top._table(("TIME", "INSTANCE", "A", "B"), [("0", instance_id, why, why)]))
+
+    text = printed(write)
+
+    assert text.count(instance_id) == 3
+    assert max(map(len, text.splitlines())) <= 80

@@ -1,0 +1,1 @@
+from tests.unit.client.conftest import address  # noqa: F401

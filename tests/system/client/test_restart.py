@@ -1,0 +1,166 @@
+"""Tests for providers and consumers while the registry is killed and restarted."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.system.processes.programs import ProviderProcess, RegistryProcess
+from tests.unit.integrations.replicas import until
+from waypost._client import live_views
+from waypost._client.registry import Registry
+from waypost.model import Change
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(params=["in memory", "durable"])
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RegistryProcess]:
+    data_dir = tmp_path / "data" if request.param == "durable" else None
+    server = RegistryProcess(data_dir).start()
+    yield server
+    if server.process.poll() is None:
+        server.kill()
+
+
+class Scenario:
+    """What a watcher was told, and that it was told each thing once."""
+
+    def __init__(self) -> None:
+        self.changes: asyncio.Queue[Change] = asyncio.Queue()
+        self.up: set[str] = set()
+
+    async def read(self, watch: waypost.Watch) -> None:
+        async for change in watch:
+            instance_id = change.record.instance.id
+            assert (change.kind == "up") == (instance_id not in self.up), change
+            if change.kind == "down":
+                self.up.discard(instance_id)
+            else:
+                self.up.add(instance_id)
+            self.changes.put_nowait(change)
+
+    async def next(self) -> tuple[str, str]:
+        """The next change that is not about a connection that comes and goes."""
+        while True:
+            change = await self.changes.get()
+            if change.kind != "changed":
+                return change.kind, change.record.instance.id
+
+
+async def back(registry: Registry) -> None:
+    """Wait until this client has its registry again, and all that it had there."""
+    while True:
+        try:
+            await registry.status()
+        except waypost.Unavailable:
+            await asyncio.sleep(0.02)
+            continue
+        if all(desired.acknowledged for desired in registry._session.desired_state):
+            return
+        await asyncio.sleep(0.01)
+
+
+async def test_checks_come_again_with_their_instance(server: RegistryProcess) -> None:
+    async with waypost.connect(server.native, cache_dir=None) as provider:
+        dead = waypost.Check(tcp="127.0.0.1:1")
+        await provider.register("orders", port=1, checks=[dead])
+
+        await asyncio.to_thread(server.kill)
+        await asyncio.to_thread(server.start)
+        await back(provider)
+
+        (record,) = (await provider.resolve("orders", health="any")).records
+        assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
+
+
+@pytest.mark.parametrize("ending", ["kill", "stop"])
+async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
+    server: RegistryProcess, ending: str
+) -> None:
+    async with (
+        waypost.connect(server.native, cache_dir=None) as provider,
+        waypost.connect(server.native, cache_dir=None) as consumer,
+    ):
+        held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
+        orders = consumer.service("orders")
+        scenario = Scenario()
+        reading = asyncio.create_task(scenario.read(consumer.watch("orders")))
+        assert {await scenario.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
+
+        await asyncio.to_thread(getattr(server, ending))
+        assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
+        assert len((await consumer.resolve("orders")).instances) == 3
+        await asyncio.to_thread(server.start)
+        await back(provider)
+        await back(consumer)
+
+        result = await consumer.resolve("orders")
+        assert [i.id for i in result.instances] == ["o1", "o2", "o3"]
+        assert [i.incarnation for i in result.instances] == [r.instance.incarnation for r in held]
+        assert [r.state for r in held] == ["registered"] * 3
+
+        await provider.register("orders", port=4, id="o4")
+        assert await scenario.next() == ("up", "o4")
+        await held[0].deregister()
+        assert await scenario.next() == ("down", "o1")
+        # The pool is refreshed after the watch has delivered the changes.
+        await until(lambda: {i.port for i in orders.instances} == {2, 3, 4})
+        assert scenario.up == {"o2", "o3", "o4"}
+        reading.cancel()
+
+
+async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(live_views, "HOLD_S", 0.5)
+    server = RegistryProcess().start()
+    provider = ProviderProcess(server.native, "orders", "o1")
+
+    try:
+        provider.wait_registered()
+        async with waypost.connect(server.native, cache_dir=None) as consumer:
+            watch = consumer.watch("orders")
+            assert (await anext(watch)).kind == "up"
+            await asyncio.to_thread(server.kill)
+            await asyncio.to_thread(provider.end)
+            orders = consumer.service("orders")
+            assert orders.pick().id == "o1", "nobody has said yet that it is gone"
+
+            await asyncio.to_thread(server.start)
+
+            while (change := await anext(watch)).kind != "down":
+                assert change.record.suspect
+            assert orders.instances == ()
+            assert (await consumer.resolve("orders")).instances == ()
+            assert caplog.text.count("the registry may have lost data") == 1
+    finally:
+        provider.end()
+        if server.process.poll() is None:
+            server.kill()
+
+
+async def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
+    server = RegistryProcess().start()
+    provider = ProviderProcess(server.native, "orders", "o1", grace=30)
+
+    try:
+        provider.wait_registered()
+        async with waypost.connect(server.native, cache_dir=None) as consumer:
+            stays = await consumer.register("orders", port=1, id="stays")
+            orders = consumer.service("orders")
+            await orders.ready()
+            assert {i.id for i in orders.instances} == {"o1", "stays"}
+            watch = consumer.watch("orders")
+            assert {(await anext(watch)).kind for _ in range(2)} == {"up"}
+
+            await asyncio.to_thread(provider.end)
+            change = await anext(watch)
+
+            assert (change.kind, change.record.suspect) == ("changed", True)
+            assert orders.instances == (stays.instance,)
+    finally:
+        provider.end()
+        server.kill()

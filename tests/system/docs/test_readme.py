@@ -1,0 +1,51 @@
+"""Check the README against the evidence for its claims."""
+
+import re
+
+import pytest
+
+from tests.system.docs.runner import ROOT
+
+README = (ROOT / "README.md").read_text()
+PROSE = " ".join(re.sub(r"\]\(\S+?\)|[\[`]", "", README).split())
+"""The README on one line, without link targets and backticks."""
+
+
+def test_every_listed_claim_is_in_the_readme_and_its_tests_exist() -> None:
+    table = (ROOT / "design/readme-claims.md").read_text()
+    claims = re.findall(r'^\| "(.+)" \| `.+` \|$', table, re.MULTILINE)
+
+    assert len(claims) == table.count("\n| ") - 1  # Every row except the header.
+    assert [claim for claim in claims if claim not in PROSE] == []
+    for path, name in re.findall(r"`(tests/[\w/.]+)(?:::(\w+))?`", table):
+        text = (ROOT / path).read_text()
+        assert not name or f"def {name}(" in text, f"{path} has no {name}."
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(re.findall(r"`make ([\w-]+)`", table)) <= set(targets)
+
+
+def test_production_commands_are_those_of_the_tested_guides() -> None:
+    def commands(text: str) -> set[str]:
+        lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)
+        return {re.sub(r"--data-dir \S+", "--data-dir DIR", line).strip() for line in lines}
+
+    _, production = README.split("## Run it in production")
+    guides = "".join(page.read_text() for page in (ROOT / "docs/how-to").glob("*.md"))
+
+    assert commands(production)
+    assert commands(production) - commands(guides) == set()
+
+
+def test_figures_are_those_of_the_benchmark_results() -> None:
+    results = (ROOT / "benchmarks/RESULTS.md").read_text()
+    rows = re.findall(r"^\| \w+ over HTTPS \| 3 \| ([\d,]+)/s \|(.*)", results, re.MULTILINE)
+    rates = [f"{round(int(rate.replace(',', '')), -2):,}" for rate, _ in rows]
+    # The columns of etcd come first, and the README quotes the last of them.
+    etcds = re.findall(r"\| (etcd [\d.]+) ", results.partition("\n| --- ")[0])
+    ratios = [float(re.findall(r"\(([\d.]+) ", others)[len(etcds) - 1]) for _, others in rows]
+    quoted = re.search(r"rates are (\S+), (\S+) and (\S+) times .*? (etcd \S+) in the same", PROSE)
+
+    assert "{} registrations, {} renewals or {} lookups".format(*rates) in PROSE
+    assert quoted
+    assert quoted[4] == etcds[-1]
+    assert [float(each) for each in quoted.groups()[:3]] == pytest.approx(ratios, abs=0.06)

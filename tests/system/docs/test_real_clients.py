@@ -1,0 +1,46 @@
+"""The page that lists the tested clients refers to tests that exist."""
+
+import re
+
+import pytest
+
+from tests.system.docs.runner import ROOT
+
+PAGE = ROOT / "design/tested-clients.md"
+APIS = ROOT / "docs/reference/apis"
+
+
+def test_every_test_that_the_page_names_is_there() -> None:
+    named = re.findall(r"`(tests/\S+?\.py)(?:::(\w+))?`", PAGE.read_text())
+
+    assert len(named) > 10
+    for path, name in named:
+        text = (ROOT / path).read_text()
+        assert not name or f"\ndef {name}(" in text, f"{path} has no {name}"
+
+
+def test_every_client_has_a_test_for_each_column() -> None:
+    rows = [line.split("|")[1:-1] for line in PAGE.read_text().splitlines() if line[:1] == "|"]
+
+    for client, lifecycle, loss in rows[2:]:
+        assert "::test_" in lifecycle, client
+        assert "::test_" in loss or loss.strip().startswith("the same"), client
+
+
+@pytest.mark.parametrize("api", ["agents", "consul", "dns", "eureka", "nacos", "prometheus", "xds"])
+def test_api_has_one_compatibility_table(api: str) -> None:
+    _, section = (APIS / f"{api}.md").read_text().split("\n## Compatibility\n")
+    rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]
+
+    assert section.startswith("\nTested with ")
+    assert {row[2].strip() for row in rows[2:]} == {"Supported", "Different", "Refused"}
+
+
+@pytest.mark.parametrize("api", ["agents", "eureka", "xds"])
+def test_page_names_the_client_versions_that_the_tests_install(api: str) -> None:
+    tests = "".join(p.read_text() for p in (ROOT / "tests/interop" / api).glob("*.py"))
+    pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
+    page = (APIS / f"{api}.md").read_text()
+
+    assert pinned
+    assert [version for version in pinned if version not in page] == []

@@ -1,0 +1,177 @@
+"""Follow the tutorials and the canary guide on a copy of examples/shop."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.system.docs.runner import ROOT
+
+pytestmark = [
+    pytest.mark.prove,
+    pytest.mark.timeout(600),  # Each page promises at most ten minutes.
+    pytest.mark.xdist_group("shop"),  # The shop has fixed ports.
+]
+
+ROLLED_BACK = 5
+"""The exit code of a rollout that was rolled back."""
+
+
+class Terminal:
+    """A shell that keeps its variables, directory and background jobs between commands."""
+
+    def __init__(self, directory: Path) -> None:
+        self._screen = directory / "screen"
+        with self._screen.open("a") as screen:
+            self._shell = subprocess.Popen(
+                ["bash"],
+                cwd=directory,
+                env={**os.environ, "TMPDIR": str(directory)},
+                stdin=subprocess.PIPE,
+                stdout=screen,
+                stderr=screen,
+                text=True,
+                start_new_session=True,
+            )
+
+    def run(self, command: str) -> str:
+        """Run a command, check its exit code, and return the output that appeared meanwhile.
+
+        For a server that starts in the background, wait until it has registered.
+        """
+        assert self._shell.stdin
+        start = len(self._screen.read_text())
+        print(f'{command}\necho "[exit $?]"', file=self._shell.stdin, flush=True)
+        output, code = self._wait_for(r"(?s)(.*)\[exit (\d+)\]\n", start).groups()
+        assert int(code) == (ROLLED_BACK if "--to 2.0" in command else 0), f"{command}\n{output}"
+        if "uvicorn" in command:
+            outcome = self._wait_for("Waypost registered|could not be registered|Error", start)
+            assert outcome[0] == "Waypost registered", outcome.string
+        return output
+
+    def follow(self, page: str) -> dict[str, str]:
+        """Save the files and run the commands of a page. Return each command's last output."""
+        output: dict[str, str] = {}
+        blocks = re.findall(r'(?ms)^```(?:sh|python title="(\S+)")\n(.*?)^```', page)
+        for file, content in blocks:
+            if file:
+                self.run(f"cat > {file} <<'END'\n{content}END")
+            else:
+                output |= {command: self.run(command) for command in content.splitlines()}
+        return output
+
+    def close(self) -> None:
+        """Kill the shell and its background jobs."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._shell.pid, signal.SIGKILL)
+        self._shell.communicate()
+
+    def _wait_for(self, pattern: str, start: int) -> re.Match[str]:
+        while not (match := re.search(pattern, screen := self._screen.read_text()[start:])):
+            assert self._shell.poll() is None, screen
+            time.sleep(0.1)
+        return match
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Path]:
+    """Run the shop as the first terminal does, and return the directory with its logs."""
+    pytest.importorskip("sqlalchemy", reason="Install examples/shop/requirements.txt.")
+    copy = tmp_path / "examples/shop"
+    shutil.copytree(ROOT / "examples/shop", copy, ignore=shutil.ignore_patterns(".run"))
+    # Run the target's recipe with this interpreter, because make would install packages.
+    assert "/python examples/shop/shop.py up\n" in (ROOT / "Makefile").read_text()
+    up = [sys.executable, "examples/shop/shop.py", "up"]
+    with subprocess.Popen(up, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            _log_in(process)
+            yield copy / ".run"
+            groups = [int(path.read_text()) for path in copy.glob(".run/*.pid")]
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate()
+
+    assert process.returncode == 0
+    assert not (copy / ".run").exists()
+    sessions = subprocess.check_output(["ps", "-e", "-o", "sid=,stat="], text=True).splitlines()
+    assert [s for s in sessions if int(s.split()[0]) in groups and "Z" not in s] == []
+
+
+@pytest.fixture
+def terminal(shop: Path, tmp_path: Path) -> Iterator[Terminal]:
+    with contextlib.closing(Terminal(tmp_path)) as second_terminal:
+        yield second_terminal
+
+
+def test_tutorial_loses_no_order(shop: Path, terminal: Terminal) -> None:
+    _, steps = (ROOT / "docs/tutorials/shop.md").read_text().split("```sh\nmake shop\n```")
+
+    output = terminal.follow(steps)
+
+    assert len(json.loads(output["waypost cluster status"])["members"]) == 3
+    assert "connection lost" in output["waypost history catalog"]
+    assert re.search(r"Orders: \d{3,} placed, 0 failed", output["shop status"])
+    assert "receipts-1" in output["shop status"]
+    assert "Receipt for order" in (shop / "receipts-1.log").read_text()
+
+
+def test_added_service_is_called_by_name_through_a_canary(terminal: Terminal) -> None:
+    steps, clean_up = (ROOT / "docs/tutorials/add-a-service.md").read_text().split("## Clean up")
+    canary, _ = (ROOT / "docs/how-to/rollouts.md").read_text().split("## Control a rollout")
+
+    output = terminal.follow(steps)
+
+    assert output["waypost resolve quotes"].count('"version":"1.0"') == 2
+    calls = output["WAYPOST=@shopper.waypost python call_quotes.py 10"]
+    assert calls.count("{'name': 'Green tea', 'cents': 900, 'pid': ") == 10
+    terminal.run('until waypost top catalog | grep -q \'"consumer":"quotes"\'; do sleep 1; done')
+
+    output = terminal.follow(canary)
+
+    progress = output["waypost rollout quotes --to 1.1 --steps 25,50,100 --hold 10s"]
+    assert '"state":"completed"' in progress
+    assert '"consumer":"shopper"' in terminal.run("waypost top quotes")
+    terminal.run("while waypost resolve quotes --version 1.0 --health any; do sleep 1; done")
+    # The script exits at its first failed call.
+    assert "call_quotes.py" in terminal.run("jobs -r")
+    terminal.follow(clean_up)
+    terminal.run("kill %4")
+
+
+def test_shop_names_a_port_that_is_in_use(tmp_path: Path) -> None:
+    shutil.copytree(
+        ROOT / "examples/shop", tmp_path / "shop", ignore=shutil.ignore_patterns(".run")
+    )
+    up = [sys.executable, "shop/shop.py", "up"]
+
+    with socket.create_server(("127.0.0.1", 19302)):
+        done = subprocess.run(up, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert "127.0.0.1:19302 because it is in use" in done.stderr
+
+
+def _log_in(shop: subprocess.Popen[str]) -> None:
+    """Wait for the shop to open, and check that its console needs the printed token."""
+    assert shop.stdout
+    printed = ""
+    while "Ctrl-C" not in printed:
+        line = shop.stdout.readline()
+        assert line, printed
+        printed += line
+    [console], [token] = re.findall(r"http://\S+", printed), re.findall(r"wpt_\w+", printed)
+    assert httpx.get(f"{console}api/v1/services").status_code == 401
+    headers = {"X-Waypost-Console": "1"}
+    login = httpx.post(f"{console}api/v1/session", json={"token": token}, headers=headers)
+    assert login.is_success, login.text

@@ -1,0 +1,101 @@
+"""Tests for assigning checks to nodes, especially checks of ``localhost`` targets."""
+
+import socket
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.system.cluster.test_peer_nodes import scenario
+from tests.unit.server.features.checks.servers import ok, target
+from waypost._protocol.commands import LogBatch, Register
+from waypost._protocol.health_checks import Check
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.checks.assignment import (
+    from_outside,
+    owner_of,
+    required_node,
+    seed_of,
+)
+from waypost.model import Instance
+
+
+async def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path, probing="a") as world:
+        registry = world.nodes["b"].registry
+        async with target(ok()) as there:
+            for number in range(8):  # without the rule, other nodes would get two in three
+                name = f"o-{number}"
+                instance = Instance("orders", name, "10.0.0.1", 80, node="a")
+                await registry.register(instance, ttl_ms=0)
+                check = Check("http", kind="http", target=f"http://localhost:{there.port}/")
+                await registry.put_check("orders", name, check)
+            await world.until(
+                lambda: all(
+                    record.health == "passing"
+                    for record in (registry.unfiltered.catalog.service("orders") or {}).values()
+                ),
+                within_s=60,
+            )
+
+
+async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
+        registry = world.nodes["b"].registry
+        # The port is chosen at the address that other tests use, too.
+        with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
+            port = inside.getsockname()[1]
+            outside.bind(("127.0.0.3", port))
+            async with target(ok(), inside), target(ok(b"", "500 Oh"), outside):
+                instance = Instance("orders", "o-1", "127.0.0.3", port, node="a")
+                await registry.register(instance, ttl_ms=0)
+                check = Check("http", kind="http", target=f"http://localhost:{port}/")
+                await registry.put_check("orders", "o-1", check)
+                await world.until(
+                    lambda: registry.unfiltered.record("orders", "o-1").health == "passing",
+                    within_s=60,
+                )
+                await world.crash(world.nodes["a"])
+                await world.until(
+                    lambda: registry.unfiltered.record("orders", "o-1").health == "critical",
+                    within_s=60,
+                )
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "outside"),
+    [
+        ("http", "http://localhost:8080/health?x=1", "http://[fd00::7]:8080/health?x=1"),
+        ("http", "https://me:pw@127.0.0.1/", "https://me:pw@[fd00::7]:443/"),
+        ("tcp", "[::1]:80", "[fd00::7]:80"),
+        ("grpc", "localhost:50051/some.Service", "[fd00::7]:50051/some.Service"),
+        ("tcp", "10.0.0.9:80", ""),
+        ("http", "http://localhost.example/", ""),
+    ],
+)
+def test_only_what_is_on_loopback_is_of_a_machine(kind: str, given: str, outside: str) -> None:
+    catalog = Catalog()
+    instance = Instance("orders", "o-1", "fd00::7", 80, node="a")
+    apply_entry(catalog, 1, LogBatch(1, [[Register(instance)]]))
+    check, key = Check("c", kind=kind, target=given), ("orders", "o-1", "", "c")  # type: ignore[arg-type]
+
+    assert required_node(catalog, key, check) == ("a" if outside else "")
+    if outside:
+        assert from_outside(catalog, key, check).target == outside
+
+
+def test_members_share_evenly_and_only_the_checks_of_the_lost_one_move() -> None:
+    seeds = [seed_of("orders", f"i-{number}", "", "http") for number in range(9_000)]
+    before = [owner_of(seed, ["a", "b", "c"]) for seed in seeds]
+    after = [owner_of(seed, ["c", "a"]) for seed in seeds]
+
+    assert all(2_700 < count < 3_300 for count in Counter(before).values())
+    moved = [b for a, b in zip(before, after, strict=True) if a == "b"]
+    assert all(1_200 < count < 1_800 for count in Counter(moved).values())
+    assert all(a == b for a, b in zip(before, after, strict=True) if a != "b")
+    assert owner_of(1, []) == ""

@@ -1,0 +1,228 @@
+"""Tests for the affinity policy. Run the ``prove`` tests with ``-s`` to see their figures."""
+
+import heapq
+from collections import Counter, OrderedDict
+from collections.abc import Iterable
+from random import Random
+
+import pytest
+
+from tests.unit.balance.records import record
+from waypost.balance import Endpoint, Outcome, PolicyName, Pool, RoutingRule, affinity
+from waypost.errors import Invalid
+from waypost.model import Record
+
+SECOND = 1_000_000_000
+KEYS = range(1_000)
+
+
+class Consumer:
+    """A consumer with a fake clock, which is mostly idle unless ``gap_ns`` is lowered."""
+
+    def __init__(self, records: list[Record], rule: RoutingRule | None = None, zone: str = ""):
+        self.now_ns, self.gap_ns = 0, SECOND
+        self.pool = Pool("affinity", random=Random(1).random, clock=lambda: self.now_ns, zone=zone)
+        self.pool.replace(records, rule=rule)
+
+    def call(self, key: object, outcome: Outcome = "success") -> str:
+        self.pool.start(endpoint := self.pool.pick(key))
+        self.now_ns += self.gap_ns
+        self.pool.finish(endpoint, 1_000_000, outcome)
+        return endpoint.id
+
+    def homes(self, keys: Iterable[int] = KEYS) -> list[str]:
+        """Return the first choice of each key, without making calls."""
+        return [self.pool.pick_except((), key).id for key in keys]
+
+
+def replicas(count: int, version: str = "") -> list[Record]:
+    return [record(f"{version}{i}", version=version) for i in range(count)]
+
+
+def test_the_mapping_is_the_same_in_every_process_and_release() -> None:
+    """A change of the hash would move all keys while consumers are being upgraded."""
+    keys = ["alice", "bob", "carol", "dave", "érin", b"\xff", 0, 7]
+    rule = RoutingRule({"a": 50, "b": 50})
+    consumer = Consumer([*replicas(100, "a"), *replicas(5, "b")], rule)
+
+    assert [consumer.call(key) for key in keys] == [
+        "a88",
+        "a41",
+        "b3",
+        "a5",
+        "b1",
+        "b0",
+        "a96",
+        "a28",
+    ]
+    assert consumer.call(7) == consumer.call("7") == consumer.call(b"7")
+
+
+def test_zones_do_not_move_keys() -> None:
+    records = [record(str(i), zone="ab"[i % 2]) for i in range(6)]
+    here, there = Consumer(records, zone="a"), Consumer(records, zone="b")
+
+    assert [here.call(key) for key in range(60)] == [there.call(key) for key in range(60)]
+    assert {here.call(None) for _ in range(60)} == {"0", "2", "4"}
+
+
+@pytest.mark.parametrize("count", [16, 100])
+def test_a_new_replica_takes_only_its_own_keys(count: int) -> None:
+    before, after = Consumer(replicas(count)).homes(), Consumer(replicas(count + 1)).homes()
+    moved = [new for old, new in zip(before, after, strict=True) if old != new]
+
+    assert set(moved) == {str(count)}
+    assert len(moved) <= 1.5 * len(KEYS) / count
+
+
+def test_keys_follow_the_weights() -> None:
+    records = [record("a", weight=1), record("b", weight=5), record("mean")]
+    homes = Counter(Consumer(records).homes(range(2_700)))
+
+    assert homes == pytest.approx({"a": 300, "b": 1_500, "mean": 900}, rel=0.12)
+
+
+def test_a_pick_hashes_only_a_few_instances_of_a_large_pool(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    consumer, hashed, fraction_of = Consumer(replicas(1_000)), [], affinity.fraction_of
+    monkeypatch.setattr(affinity, "fraction_of", lambda *a: hashed.append(a) or fraction_of(*a))
+
+    assert len({consumer.call(key) for key in range(100)}) > 85
+    assert 100 <= len(hashed) < 1_000
+
+
+@pytest.mark.parametrize("outcome", ["failed_before_sending", "overloaded"])
+def test_a_key_spills_to_the_instance_that_retries_use_and_returns(outcome: Outcome) -> None:
+    consumer = Consumer(replicas(8))
+    consumer.gap_ns = 1_000_000
+    home = consumer.call("alice")
+    following = consumer.pool.pick_except([home], "alice").id
+    others = [key for key, id_ in enumerate(consumer.homes(range(30))) if id_ != home]
+    homes = [consumer.call(key) for key in others]
+
+    for _ in range(20):
+        if consumer.pool.pick("alice").id == home:
+            consumer.call("alice", outcome)
+
+    assert consumer.call("alice") == following != home
+    assert [consumer.call(key) for key in others] == homes
+    consumer.now_ns += 60 * SECOND
+    consumer.call(others[0])
+    assert consumer.call("alice") == home
+
+
+def test_keys_move_only_to_the_version_that_grows() -> None:
+    records = [*replicas(3, "a"), *replicas(1, "b"), *replicas(2, "new")]
+    before: list[str] = []
+    for share in (0, 10, 50):
+        rest = 100 - share
+        rule = RoutingRule({"a": 0.75 * rest, "b": 0.25 * rest, "new": share})
+        homes = Consumer(records, rule).homes()
+
+        assert sum("new" in home for home in homes) == pytest.approx(10 * share, abs=40)
+        assert all(old == new or "new" in new for old, new in zip(before, homes, strict=False))
+        assert all(old == new for old, new in zip(before, homes, strict=False) if "new" in old)
+        before = homes
+
+
+def test_a_key_stays_on_its_version_when_it_spills_or_is_retried() -> None:
+    consumer = Consumer([*replicas(3, "a"), *replicas(3, "b")], RoutingRule({"a": 50, "b": 50}))
+    pool, calls = consumer.pool, []
+    for _ in range(600):
+        pool.start(endpoint := pool.pick("hot"))
+        calls.append(endpoint)
+
+    assert len(set(calls)) == 3
+    calls.append(pool.pick_except([calls[0].id], "hot"))
+    assert len({each.instance.version for each in calls}) == 1
+
+
+def test_a_few_busy_sessions_never_spill() -> None:
+    consumer = Consumer(replicas(16))
+    consumer.gap_ns = 1_000_000
+
+    assert len({(i % 3, consumer.call(i % 3)) for i in range(1_500)}) == 3
+
+
+@pytest.mark.parametrize(("gap_ns", "spills"), [(SECOND, False), (1_000_000, True)])
+def test_a_popular_key_spills_only_from_a_busy_consumer(gap_ns: int, spills: bool) -> None:
+    consumer = Consumer(replicas(16))
+    consumer.gap_ns = gap_ns
+    calls = [(consumer.call("popular"), consumer.call(key))[0] for key in range(500)]
+
+    assert (len(set(calls)) > 1) is spills
+
+
+@pytest.mark.parametrize("key", [None, "", b""])
+def test_calls_without_a_key_are_balanced_normally(key: object) -> None:
+    consumer = Consumer(replicas(4))
+
+    assert len({consumer.call(key) for _ in range(50)}) == 4
+
+
+def test_a_pick_by_key_is_not_explained_by_an_earlier_comparison() -> None:
+    pool = Consumer(replicas(2)).pool
+
+    assert pool.explain(pool.pick()).compared
+    assert not pool.explain(pool.pick("alice")).compared
+
+
+def test_a_key_requires_the_affinity_policy() -> None:
+    with pytest.raises(Invalid, match="policy='affinity'"):
+        Pool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
+
+
+def simulate(
+    policy: PolicyName, consumers: int, in_flight: int, calls: int, mean_ns: int
+) -> tuple[float, float]:
+    """Send Zipf-distributed keys to 16 replicas, each with an LRU cache of 200 keys.
+
+    Return the hit rate, and the busiest replica's calls relative to the mean, after a warm-up.
+    """
+    rng, now_ns = Random(1), 0
+    keys = rng.choices(range(10_000), [(k + 1) ** -0.8 for k in range(10_000)], k=calls)
+    pools = [Pool(policy, random=rng.random, clock=lambda: now_ns) for _ in range(consumers)]
+    for pool in pools:
+        pool.replace(replicas(16))
+    caches = {each.id: OrderedDict[int, None]() for each in pools[0].endpoints}
+    running: list[tuple[int, int, Pool, Endpoint, int]] = []
+    served, hits = Counter[str](), 0
+    for number, key in enumerate(keys):
+        pool = pools[number % consumers]
+        if len(running) == consumers * in_flight:
+            now_ns, _, pool, endpoint, elapsed_ns = heapq.heappop(running)
+            pool.finish(endpoint, elapsed_ns, "success")
+        pool.start(endpoint := pool.pick(key if policy == "affinity" else None))
+        elapsed_ns = int(rng.expovariate(1 / mean_ns))
+        heapq.heappush(running, (now_ns + elapsed_ns, number, pool, endpoint, elapsed_ns))
+        cache = caches[endpoint.id]
+        if number >= calls // 2:
+            served[endpoint.id] += 1
+            hits += key in cache
+        cache[key] = cache.pop(key, None)
+        if len(cache) > 200:
+            cache.popitem(last=False)
+    return hits / served.total(), max(served.values()) * 16 / served.total()
+
+
+@pytest.mark.parametrize(
+    ("consumers", "in_flight", "calls", "mean_ns"),
+    [
+        (4, 64, 12_000, SECOND),
+        *(
+            pytest.param(consumers, in_flight, 200_000, mean_ns, marks=pytest.mark.prove)
+            for consumers, in_flight in ((4, 64), (64, 1))
+            for mean_ns in (SECOND // 200, SECOND)
+        ),
+    ],
+)
+def test_affinity_doubles_the_hit_rate_and_bounds_the_load(
+    consumers: int, in_flight: int, calls: int, mean_ns: int
+) -> None:
+    usual, _ = simulate("round_robin", consumers, in_flight, calls, mean_ns)
+    hit_rate, load = simulate("affinity", consumers, in_flight, calls, mean_ns)
+    print(f"hit rate {hit_rate:.1%}, {hit_rate / usual:.2f} times round robin; load {load:.3f}")
+
+    assert hit_rate >= 2 * usual
+    assert load <= 1.25

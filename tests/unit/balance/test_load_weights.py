@@ -1,0 +1,83 @@
+"""Tests for the weights that the registry computes from load reports."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from benchmarks.balancing import world
+from benchmarks.balancing.__main__ import p99_ms, rejected_percent
+from waypost.balance.load_weights import LIGHTEST, LoadWeights
+from waypost.model import LoadReport
+
+
+def beside_two_sound_ones(*reports: LoadReport) -> LoadWeights:
+    weights = LoadWeights()
+    for report in (
+        LoadReport("s", "a", 10, 0, 0.5, 2),
+        LoadReport("s", "b", 10, 0, 0.5, 2),
+        *reports,
+    ):
+        weights.add(report)
+    return weights
+
+
+@pytest.mark.parametrize("numbers", [(10, 0, 1.5, 2), (0, 10, 0.0, 0), (0, 0, 0.0, 30)])
+def test_one_that_is_slow_or_fails_or_has_a_queue_is_light_for_a_while(
+    numbers: tuple[int, ...],
+) -> None:
+    weights = beside_two_sound_ones(LoadReport("s", "c", *numbers))
+
+    assert weights.take() == {"c": pytest.approx(0, abs=0.1)}
+    assert [weights.take() for _ in range(200)][-1] == {}
+    assert not len(weights)
+
+
+def test_the_queues_of_workers_add_up_and_those_of_one_worker_do_not() -> None:
+    assert beside_two_sound_ones(*(LoadReport("s", "c", open=2, process=n) for n in (1, 2))).take()
+    assert not beside_two_sound_ones(*[LoadReport("s", "c", open=2)] * 2).take()
+
+
+def test_failures_that_all_instances_report_reduce_no_weight() -> None:
+    weights = LoadWeights()
+    for name, failed in zip("abc", (2, 3, 4), strict=True):
+        weights.add(LoadReport("s", name, 10, failed, 0.5, 2))
+
+    assert not weights.take()
+
+
+COUNTS, NUMBERS = st.integers(0, 10**9), st.floats(0, 1e9)
+
+
+@given(
+    st.lists(
+        st.builds(
+            LoadReport, st.just("s"), st.sampled_from("abc"), COUNTS, COUNTS, NUMBERS, NUMBERS
+        )
+    )
+)
+def test_no_report_makes_an_instance_heavier_than_usual_or_takes_one_out(
+    reports: list[LoadReport],
+) -> None:
+    weights = LoadWeights()
+    for report in reports:
+        weights.add(report)
+        assert all(LIGHTEST <= weight < 1 for weight in weights.take().values())
+
+
+def test_on_unequal_servers_the_tail_is_a_fifth_of_least_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(world, "MEASURED_S", 5.0)
+    setting = "20 unequal, load 0.7"
+
+    assert p99_ms(setting, "ours", 0) < 0.2 * p99_ms(setting, "least request", 0)
+
+
+@pytest.mark.parametrize(("setting", "percent"), [("one is full", 1), ("queues of 4, unequal", 6)])
+def test_with_load_shedding_few_calls_are_rejected(
+    monkeypatch: pytest.MonkeyPatch, setting: str, percent: float
+) -> None:
+    monkeypatch.setattr(world, "WARM_UP_S", 3.0)
+    monkeypatch.setattr(world, "MEASURED_S", 2.0)
+
+    assert rejected_percent(setting, "ours", 0) < percent

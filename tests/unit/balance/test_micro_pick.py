@@ -1,0 +1,24 @@
+"""Tests for the output format of the pick benchmark."""
+
+import json
+import sys
+from functools import partial
+
+import pytest
+
+from benchmarks import micro_pick
+from waypost.balance import POLICIES
+
+
+def test_piped_it_prints_json(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["micro_pick.py"])
+    monkeypatch.setattr(micro_pick, "SIZES", (3,))
+    monkeypatch.setattr(micro_pick, "best", partial(micro_pick.best, repeats=5, times=100))
+
+    micro_pick.main()
+
+    printed = json.loads(capsys.readouterr().out)
+    assert [figure["policy"] for figure in printed["figures"]] == list(POLICIES)
+    assert all(0 < figure["pick_ns"] < figure["call_ns"] for figure in printed["figures"])

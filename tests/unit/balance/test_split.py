@@ -1,0 +1,219 @@
+"""Tests for pools that follow a routing rule."""
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from tests.unit.balance.records import record
+from waypost.balance import POLICIES, Endpoint, Outcome, PolicyName, Pool, Rollout, RoutingRule
+from waypost.errors import NoInstance
+from waypost.model import Record
+
+EVERY_POLICY = pytest.mark.parametrize("policy", POLICIES)
+SPLIT = RoutingRule({"old": 80, "new": 20})
+ROLLOUT = RoutingRule(SPLIT.shares, rollout=Rollout("new", {"old": 100}, (20, 100), 1_000))
+MS = 1_000_000
+
+Behavior = Callable[[Endpoint], tuple[int, Outcome]]
+
+
+def fleet(**counts: int) -> list[Record]:
+    return [record(f"{v}-{i}", version=v) for v, count in counts.items() for i in range(count)]
+
+
+def only(prefix: str, outcome: Outcome, elapsed_ns: int = MS) -> Behavior:
+    return lambda each: (elapsed_ns, outcome) if each.id.startswith(prefix) else (MS, "success")
+
+
+class Consumer:
+    def __init__(
+        self, records: list[Record], rule: RoutingRule | None, policy: PolicyName, zone: str = ""
+    ) -> None:
+        self.now_ns = 0
+        self.pool = Pool(policy, random=Random(1).random, clock=lambda: self.now_ns, zone=zone)
+        self.pool.replace(records, rule=rule)
+
+    def call(self, count: int, behavior: Behavior = lambda _: (MS, "success")) -> Counter[str]:
+        """Make calls, and count them by version and by instance."""
+        calls = Counter[str]()
+        for _ in range(count):
+            self.pool.start(endpoint := self.pool.pick())
+            self.now_ns += MS
+            self.pool.finish(endpoint, *behavior(endpoint))
+            calls.update((endpoint.id, endpoint.instance.version))
+        return calls
+
+
+@EVERY_POLICY
+def test_shares_ignore_replica_counts_weights_zones_and_slow_start(policy: PolicyName) -> None:
+    old = [record(f"old-{i}", version="old", zone="far", weight=1) for i in range(2)]
+    new = [record(f"new-{i}", version="new", zone="near", weight=50) for i in range(7)]
+    consumer = Consumer([old[0], *new, *fleet(unlisted=3)], SPLIT, policy, zone="near")
+    consumer.call(1)
+    consumer.now_ns += 20_000 * MS
+    consumer.call(1)
+    consumer.pool.replace([*old, *new, *fleet(unlisted=3)], rule=SPLIT)
+    consumer.pool.weigh({"old-0": 0.1, "old-1": 0.1})
+
+    calls = consumer.call(500)
+
+    assert consumer.pool.find("old-1").why == "slow start"
+    assert calls["new"] == pytest.approx(100, abs=3)
+    assert calls["old"] + calls["new"] == 500
+
+
+def test_the_policy_chooses_within_the_version() -> None:
+    weights = {"a": 3, "b": 1}
+    records = [record(name, version="old", weight=weight) for name, weight in weights.items()]
+    calls = Consumer([*records, *fleet(new=1)], SPLIT, "weighted").call(500)
+
+    assert (calls["a"], calls["b"]) == pytest.approx((300, 100), abs=3)
+
+
+def test_processes_that_make_one_call_are_unbiased() -> None:
+    rng, records, calls = Random(1), fleet(old=1, new=1), Counter[str]()
+    for _ in range(1_000):
+        pool = Pool("random", random=rng.random, clock=lambda: 0)
+        pool.replace(records, rule=SPLIT)
+        calls[pool.pick().id] += 1
+
+    assert calls["new-0"] == pytest.approx(200, abs=40)
+
+
+def test_frequent_changes_and_alternating_requests_keep_the_shares_exact() -> None:
+    consumer, versions = Consumer([], None, "random"), []
+    for _ in range(600):
+        consumer.pool.replace(fleet(old=1, new=1), rule=RoutingRule({"old": 50, "new": 50}))
+        versions.append(consumer.pool.pick().instance.version)
+
+    assert versions[::2].count("new") == pytest.approx(150, abs=3)
+    assert versions[1::2].count("new") == pytest.approx(150, abs=3)
+
+
+def test_a_version_without_a_healthy_instance_gives_its_share_to_the_others() -> None:
+    rule = RoutingRule({"a": 50, "b": 40, "c": 10})
+    records = [record("a-0", version="a", health="critical"), *fleet(b=1, c=1, d=1)]
+    calls = Consumer(records, rule, "round_robin").call(200)
+
+    assert (calls["b"], calls["c"], calls["d"]) == pytest.approx((160, 40, 0), abs=2)
+
+
+@pytest.mark.parametrize("rule", [None, RoutingRule({"gone": 100})])
+def test_calls_are_balanced_normally_once_no_split_applies(rule: RoutingRule | None) -> None:
+    consumer = Consumer(fleet(old=1, new=3), SPLIT, "round_robin")
+    consumer.pool.replace(fleet(old=1, new=3), rule=rule)
+
+    assert consumer.call(100)["new"] == 75
+
+
+@EVERY_POLICY
+@pytest.mark.parametrize("count", [1, 4])
+def test_an_ejected_version_gives_up_its_share_until_it_returns(
+    policy: PolicyName, count: int
+) -> None:
+    consumer = Consumer(fleet(old=2, new=count, unlisted=5), SPLIT, policy)
+    consumer.call(300, only("new", "failed_after_sending"))
+
+    assert consumer.call(100)["old"] == 100
+    assert "new-0 gets 0% (ejected because" in str(consumer.pool.explain(None))
+    consumer.now_ns += 400_000 * MS
+    assert consumer.call(200)["new"] == pytest.approx(40, abs=3)
+
+
+def test_an_ejected_version_returns_if_the_others_fail_too() -> None:
+    consumer = Consumer(fleet(old=2, new=1), SPLIT, "round_robin")
+    consumer.call(100, only("new", "failed_before_sending"))
+
+    assert consumer.call(100, only("old", "failed_before_sending"))["new"] > 80
+
+
+def test_a_version_without_a_share_gets_no_calls_while_the_others_fail() -> None:
+    consumer = Consumer(fleet(old=2, new=2), RoutingRule({"old": 100}), "round_robin")
+
+    assert consumer.call(100, only("old", "failed_before_sending"))["new"] == 0
+    assert consumer.pool.pick_except(["old-0"]).id == "old-1"
+    with pytest.raises(NoInstance, match="tried all 2"):
+        consumer.pool.pick_except(["old-0", "old-1"])
+
+
+@EVERY_POLICY
+@pytest.mark.parametrize(
+    ("rule", "behavior"),
+    [
+        (ROLLOUT, only("new", "failed_before_sending")),
+        (ROLLOUT, only("new", "failed_after_sending")),
+        (ROLLOUT, only("new", "overloaded")),
+        (ROLLOUT, only("new", "success", 900 * MS)),
+        (SPLIT, only("new", "overloaded")),
+        (SPLIT, only("new", "success", 900 * MS)),
+    ],
+)
+def test_a_bad_version_keeps_its_share(
+    policy: PolicyName, rule: RoutingRule, behavior: Behavior
+) -> None:
+    calls = Consumer(fleet(old=4, new=2), rule, policy).call(400, behavior)
+
+    assert calls["new"] == pytest.approx(80, abs=3)
+
+
+def test_a_rollout_restores_the_share_of_an_ejected_version() -> None:
+    consumer = Consumer(fleet(old=2, new=1), SPLIT, "random")
+    consumer.call(100, only("new", "failed_before_sending"))
+    consumer.pool.replace(fleet(old=2, new=1), rule=ROLLOUT)
+
+    assert consumer.call(100, only("new", "failed_before_sending"))["new"] >= 18
+
+
+def test_one_bad_instance_is_still_ejected_during_a_rollout() -> None:
+    consumer = Consumer(fleet(old=3, new=3), ROLLOUT, "round_robin")
+    calls = consumer.call(500, only("new-0", "failed_before_sending"))
+
+    assert calls["new-0"] <= 3
+    assert calls["new"] == pytest.approx(100, abs=3)
+
+
+@EVERY_POLICY
+def test_retries_follow_the_shares_but_escape_a_version_that_failed_twice(
+    policy: PolicyName,
+) -> None:
+    pool = Consumer(fleet(old=4, new=4, unlisted=4), SPLIT, policy).pool
+
+    def retries(*tried: str) -> Counter[str]:
+        return Counter(pool.pick_except(tried).instance.version for _ in range(200))
+
+    assert retries("old-0") == pytest.approx({"old": 160, "new": 40}, abs=20)
+    assert retries("old-0", "old-1") == {"new": 200}
+    assert retries("new-0", "new-1") == {"old": 200}
+
+
+@EVERY_POLICY
+def test_a_pinned_call_never_leaves_its_version(policy: PolicyName) -> None:
+    records = [*fleet(old=2, new=2), record("sick", version="next", health="critical")]
+    pool = Consumer(records, RoutingRule({"old": 100}, allows_pinning=True), policy).pool
+
+    assert {pool.pick(version="new").id for _ in range(50)} == {"new-0", "new-1"}
+    assert pool.pick_except(["new-0"], version="new").id == "new-1"
+    with pytest.raises(NoInstance, match="tried all 2"):
+        pool.pick_except(["new-0", "new-1"], version="new")
+    with pytest.raises(NoInstance, match=r"pinned to version 'next'.*1 critical"):
+        pool.pick(version="next")
+    with pytest.raises(NoInstance, match=r"pinned to version 'typo'.*none is registered"):
+        pool.pick(version="typo")
+
+
+@pytest.mark.parametrize("rule", [None, RoutingRule({"old": 100})])
+def test_a_pin_is_ignored_unless_the_rule_allows_it(rule: RoutingRule | None) -> None:
+    pool = Consumer(fleet(old=1, new=1), rule, "round_robin").pool
+
+    assert "old-0" in {pool.pick(version="new").id for _ in range(2)}
+
+
+def test_a_pick_is_explained_with_the_split() -> None:
+    pool = Consumer(fleet(old=2, new=1), RoutingRule({"old": 100}), "least_response_time").pool
+    choice = pool.explain(pool.pick())
+
+    assert {each.id for each in choice.compared} == {"old-0", "old-1"}
+    assert "its version gets 100% of the calls" in str(choice)
+    assert "new-0 gets 0% (version 'new' has no share)" in str(choice)

@@ -1,0 +1,412 @@
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from unittest.mock import Mock
+
+import pytest
+
+from tests.unit.client.scripted import Peer, ScriptedNode, scripted
+from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
+from waypost._protocol.frames import encode_frame
+from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
+
+
+@asynccontextmanager
+async def scenario(
+    prepare: Callable[[ScriptedNode], None] = lambda _: None,
+) -> AsyncIterator[tuple[ScriptedNode, Connection]]:
+    async with scripted() as node:
+        prepare(node)
+        connection = await open_connection(node.address, 1.0, ClientOrigin())
+        try:
+            yield node, connection
+        finally:
+            connection.abort("the test is over")
+            await connection.closed
+
+
+async def test_it_says_hello_and_is_welcomed() -> None:
+    async with scenario() as (node, connection):
+        _, body = await node.expect(wire.HELLO)
+
+        assert wire.decode_hello(body).version == wire.PROTOCOL_VERSION
+        assert wire.decode_hello(body).agent.startswith("waypost-python/")
+        assert connection.welcome.cluster == "c1"
+        assert connection.local_host == "127.0.0.1"
+
+
+async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have_the_same_id() -> (
+    None
+):
+    async with scripted() as node:
+        identity = ClientOrigin()
+        connections = [await open_connection(node.address, 1.0, identity) for _ in range(2)]
+        sent = [await node.expect(wire.HELLO) for _ in connections]
+
+        assert {wire.decode_hello(body).client for _, body in sent} == {identity.client}
+        assert len({frame_id for frame_id, _ in sent}) == 2
+        for connection in connections:
+            connection.abort("the test is over")
+            await connection.closed
+
+
+async def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
+    async with scenario() as (node, connection):
+        tasks = [asyncio.create_task(connection.request(wire.STATUS)) for _ in range(3)]
+        ids = [(await node.expect(wire.STATUS))[0] for _ in range(3)]
+
+        for number in (2, 0, 1):
+            node.peer.send(wire.STATE, ids[number], f"answer {number}")
+
+        assert [wire.decode_text(await task) for task in tasks] == [
+            "answer 0",
+            "answer 1",
+            "answer 2",
+        ]
+        assert 0 not in ids
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"),
+    [
+        ("invalid", Invalid),
+        ("overloaded", Overloaded),
+        ("superseded", Superseded),
+        ("unavailable", Unavailable),
+        ("from-the-future", WaypostError),
+    ],
+)
+async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: type) -> None:
+    def refuse(peer: Peer, frame_id: int, body: bytes) -> None:
+        peer.fault(frame_id, code, "because", field="port", retry_after=2.5)
+
+    async with scenario() as (node, connection):
+        node.responders[wire.STATUS] = refuse
+        with pytest.raises(WaypostError, match="because") as caught:
+            await connection.request(wire.STATUS)
+
+        assert type(caught.value) is kind
+        assert getattr(caught.value, "field", "port") == "port"
+        assert getattr(caught.value, "retry_after", 2.5) == 2.5
+
+
+async def test_a_ping_is_answered_at_once_with_its_id() -> None:
+    async with scenario() as (node, _):
+        node.peer.send(wire.PING, 77)
+
+        frame_id, _ = await node.expect(wire.PONG)
+
+        assert frame_id == 77
+
+
+async def test_it_pings_when_nothing_else_is_said() -> None:
+    def quickly(node: ScriptedNode) -> None:
+        node.ping_ms, node.deadline_ms = 20, 10_000
+
+    async with scenario(quickly) as (node, connection):
+        for _ in range(3):
+            await node.pings.acquire()
+
+        assert connection.is_open
+
+
+async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits_hears_why() -> (
+    None
+):
+    def quickly(node: ScriptedNode) -> None:
+        node.ping_ms, node.deadline_ms = 20, 100
+
+    async with scenario(quickly) as (node, connection):
+        node.is_silent = True
+
+        with pytest.raises(Unavailable, match="no data received"):
+            await connection.request(wire.STATUS)
+        with pytest.raises(Unavailable, match="no data received"):
+            await connection.request(wire.STATUS)
+
+
+async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
+    async with scenario() as (node, connection):
+        waiting = [
+            asyncio.create_task(connection.request(wire.STATUS)),
+            asyncio.create_task(connection.request(wire.LIST)),
+        ]
+        await node.expect(wire.STATUS)
+
+        node.peer.close()
+        errors = await asyncio.gather(*waiting, return_exceptions=True)
+
+        assert [type(error) for error in errors] == [Unavailable, Unavailable]
+        assert str(node.address) in str(errors[0])
+
+
+async def test_requests_beyond_the_in_flight_limit_wait() -> None:
+    async with scenario() as (node, connection):
+        tasks = [
+            asyncio.create_task(connection.request(wire.STATUS)) for _ in range(UNDER_WAY_MAX + 5)
+        ]
+        for _ in range(UNDER_WAY_MAX):
+            frame_id, _ = await node.expect(wire.STATUS)
+        await connection_is_idle(connection)
+        assert node.received.empty()
+
+        node.peer.send(wire.STATE, frame_id, "done")
+        await node.expect(wire.STATUS)
+
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def connection_is_idle(connection: Connection) -> None:
+    """A round trip that does not queue behind the others: all that was sent has been heard."""
+    await connection.start_request(wire.PING)
+
+
+async def test_an_answer_that_comes_too_late_is_ignored() -> None:
+    async with scenario() as (node, connection):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await connection.request(wire.STATUS)
+        frame_id, _ = await node.expect(wire.STATUS)
+
+        node.peer.send(wire.STATE, frame_id, "late")
+        await connection.fence()
+
+        assert connection.is_open
+
+
+@pytest.mark.parametrize(
+    ("garbage", "cause"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "^That is an HTTP port"),
+        (b"\xff" * 64, "violated the protocol"),
+    ],
+)
+async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(
+    garbage: bytes, cause: str
+) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(garbage)
+        await reader.read()
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server:
+        address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
+        with pytest.raises(Unavailable, match=cause):
+            await open_connection(address, 1.0, ClientOrigin())
+
+
+async def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
+    async with scenario() as (node, connection):
+        node.peer.send(wire.FAULT, 0, wire.Fault("unknown-session", "its lease is over"))
+
+        assert await connection.closed == "its lease is over"
+
+
+async def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:
+    async with scripted() as node:
+        node.is_silent = True
+        with pytest.raises(Unavailable, match="no handshake response within"):
+            await open_connection(node.address, 0.1, ClientOrigin())
+
+
+async def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear() -> None:
+    async with scripted() as node:
+        loop = asyncio.get_running_loop()
+
+        def be_busy(peer: Peer, frame_id: int, body: bytes) -> None:
+            time.sleep(0.25)  # all that runs on this event loop stands still
+            loop.call_soon(ScriptedNode.welcome, peer, frame_id, body)
+
+        node.responders[wire.HELLO] = be_busy
+
+        connection = await open_connection(node.address, 0.2, ClientOrigin())
+
+        connection.abort("the test is over")
+        await connection.closed
+
+
+async def test_a_connection_is_not_ended_for_what_this_process_was_too_busy_to_hear() -> None:
+    def quickly(node: ScriptedNode) -> None:
+        node.ping_ms, node.deadline_ms = 20, 100
+
+    async with scenario(quickly) as (_, connection):
+        for _ in range(3):
+            time.sleep(0.15)
+            await connection.fence()
+
+        assert connection.is_open
+
+
+async def test_a_port_where_nobody_listens_is_refused_in_plain_words() -> None:
+    async with scripted() as node:
+        address = node.address
+    with pytest.raises(Unavailable, match=r"^connection refused$"):
+        await open_connection(address, 1.0, ClientOrigin())
+
+
+async def test_a_host_that_does_not_exist_is_unavailable() -> None:
+    for host in ("does-not-exist.invalid", "x" * 100 + ".invalid"):
+        with pytest.raises(Unavailable):
+            await open_connection(Address(host, 1), 5.0, ClientOrigin())
+
+
+async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
+    def responds_twice(peer: Peer, frame_id: int, body: bytes) -> None:
+        for _ in range(2):
+            peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [1]))
+
+    async with scenario() as (node, connection):
+        node.responders[wire.WRITE] = responds_twice
+        received: list[tuple[int, int]] = []
+        connection.on_written = lambda _, kind, write_id, body: received.append((kind, write_id))
+
+        write_id = connection.next_id()
+        connection.send_write(write_id, b"")
+        await connection.fence()
+
+        assert received == [(wire.OUTCOMES, write_id)]
+
+
+async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
+    async with scenario() as (node, connection):
+        connection.send_write(connection.next_id(), b"")
+        frame_id, _ = await node.expect(wire.WRITE)
+        connection.retire(10)
+        assert connection.is_open
+
+        node.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, []))
+
+        assert await connection.closed == "switched to another node"
+
+
+async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
+    async with scenario() as (node, connection):
+        task = asyncio.create_task(connection.request(wire.STATUS))
+        frame_id, _ = await node.expect(wire.STATUS)
+
+        connection.retire(10)
+        assert connection.is_open
+        node.peer.send(wire.STATE, frame_id, "last")
+
+        assert wire.decode_text(await task) == "last"
+        assert await connection.closed == "switched to another node"
+
+
+class Clocked:
+    """A connection without a socket, on an event loop whose clock the test moves."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, lease_ms: int = 10_000) -> None:
+        self.now = 0.0
+        self.pinged_at: list[float] = []
+        self.silent_at: list[float] = []
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
+        self.transport = Mock(write=self._write)
+        self.connection = connection = Connection(Address("node", 1), ClientOrigin())
+        connection.connection_made(self.transport)
+        connection.welcome = wire.Welcome(1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS)
+        connection.on_silent = lambda: self.silent_at.append(self.now)
+        connection.lease_ms = lease_ms
+        connection.keep_alive()
+
+    def _write(self, data: bytes) -> None:
+        if data == encode_frame(wire.PING, 0):
+            self.pinged_at.append(self.now)
+
+    async def run_until(self, end: float) -> None:
+        while self.now < end:
+            self.now += 0.25
+            for _ in range(3):
+                await asyncio.sleep(0)
+
+
+@pytest.fixture
+def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Clocked]]:
+    made: list[Clocked] = []
+
+    def make(**options: int) -> Clocked:
+        made.append(Clocked(monkeypatch, **options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.connection.connection_lost(None)
+
+
+async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
+    clocked: Callable[..., Clocked], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = clocked()
+    monkeypatch.setattr(link.connection, "_look", look := Mock())
+
+    for end in range(3, 30, 3):
+        await link.run_until(end)
+        link.connection.data_received(encode_frame(wire.PING, 0))
+
+    assert (look.call_count, link.pinged_at) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("lease_ms", "delay_s"), [(0, 2.5), (10_000, 2.5), (9_999, 0), (500, 0)], ids=str
+)
+async def test_hung_node_is_detected_within_half_a_default_lease_and_sooner_with_a_short_one(
+    clocked: Callable[..., Clocked], lease_ms: int, delay_s: float
+) -> None:
+    link = clocked(lease_ms=lease_ms)
+
+    await link.run_until(4.75 + delay_s)
+    assert (link.pinged_at[0], link.silent_at[0]) == (1 + delay_s, 2 + delay_s)
+    link.transport.abort.assert_not_called()
+    await link.run_until(5 + delay_s)
+    link.transport.abort.assert_called_once()
+
+
+async def test_request_on_an_idle_connection_detects_a_hung_node_in_two_seconds(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+    await link.run_until(0.5)
+
+    link.connection.send_write(7, b"")
+    await link.run_until(3)
+
+    assert link.silent_at[0] == 2.5
+
+
+async def test_connection_is_not_idle_while_a_response_is_outstanding(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+    link.connection.send_write(7, b"")
+    await link.run_until(1)
+
+    link.connection.data_received(encode_frame(wire.PONG, 0))
+    await link.run_until(4)
+
+    assert link.silent_at[0] == 3
+
+
+async def test_client_that_only_receives_still_pings(clocked: Callable[..., Clocked]) -> None:
+    link = clocked()
+
+    for end in range(1, 5):
+        await link.run_until(end)
+        link.connection.data_received(encode_frame(wire.WEIGHTS, 1))
+
+    assert link.pinged_at[0] == 3.5
+
+
+async def test_idle_connection_that_cannot_finish_closing_is_aborted(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+
+    link.connection.close()
+    await link.run_until(5)
+
+    link.transport.abort.assert_called_once()

@@ -1,0 +1,316 @@
+"""A consumer keeps calling expired instances that still respond, and only those."""
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+import httpx
+import pytest
+
+import waypost
+from tests.unit.server.api.rest.world import until
+from tests.unit.server.transport.test_host_names import NameServer
+from waypost import testing
+from waypost._client import last_resort
+from waypost._client.registry import core_of
+from waypost._server.registry.sessions import expired_instances
+from waypost.errors import NoInstance, UnknownService
+from waypost.testing._registry import AsyncTemporaryRegistry
+
+EXPIRED_S = 60
+DELETE_CAS = {"Service": {"Verb": "delete-cas", "Node": "127.0.0.1", "Service": {"ID": "o-1"}}}
+
+
+@dataclass
+class World:
+    registry: AsyncTemporaryRegistry
+    operator: waypost.Registry
+    consumer: waypost.Registry
+    orders: waypost.Service
+    listener: socket.socket
+
+    @property
+    def port(self) -> int:
+        return int(self.listener.getsockname()[1])
+
+    async def expire(self) -> None:
+        await self.registry.silence("o-1")
+        await self.registry.clock.advance(11)
+        assert await self.registry.instances("orders", "any") == []
+
+    def lose_watch(self) -> None:
+        """Make the consumer miss all changes, as if it were disconnected."""
+        core_of(self.consumer).views.by_id.clear()
+
+    async def reload(self) -> None:
+        """Restart the consumer's watch with a snapshot."""
+        live_view = core_of(self.consumer).views.follow("orders")
+        live_view.watch_id = live_view.view.revision = 0
+        live_view.begin()
+        await until(lambda: not self.orders.records and not live_view.last_resort.is_checking)
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0), backlog=1_000) as listener:
+        yield listener
+
+
+@pytest.fixture
+async def world(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(expired_instances, "EXPIRED_MS", EXPIRED_S * 1000)
+    monkeypatch.setattr(last_resort, "POLL_S", 0.02)
+    monkeypatch.setattr(last_resort, "PROBE_S", 0.02)
+    monkeypatch.setattr("waypost.testing._controller.RESPONSE_TIMEOUT_S", 0.2)
+    async with (
+        testing.registry() as registry,
+        waypost.connect(registry.address, cache_dir=None) as provider,
+        waypost.connect(registry.address, cache_dir=None) as operator,
+        waypost.connect(registry.address, cache_dir=None) as consumer,
+    ):
+        world = World(registry, operator, consumer, consumer.service("orders"), listener)
+        await provider.register("orders", host="127.0.0.1", port=world.port, id="o-1")
+        await provider.register("admin", host="127.0.0.1", port=world.port, id="a-1")
+        await until(lambda: bool(world.orders.records))
+        yield world
+
+
+async def test_no_pick_fails_when_the_last_instance_expires(world: World) -> None:
+    sizes: set[int] = set()
+    live_view = core_of(world.consumer).views.follow("orders")
+    live_view.refreshes.append(lambda: sizes.add(len(world.orders.instances)))
+    await world.expire()
+    assert sizes == {1}
+
+    await world.registry.clock.advance(EXPIRED_S - 20)
+    assert (world.orders.records, world.orders.pick().id) == ((), "o-1")
+
+    await world.registry.clock.advance(20)
+    await until(lambda: not world.orders.instances)
+
+
+async def test_expired_instance_is_used_only_while_none_is_registered(world: World) -> None:
+    await world.operator.register("orders", host="127.0.0.1", port=1, id="o-2")
+    await world.registry.silence("o-1")
+    await world.registry.clock.advance(11)
+    assert [each.id for each in world.orders.instances] == ["o-2"]
+
+    await world.operator.deregister("orders", "o-2")
+    await until(lambda: [each.id for each in world.orders.instances] == ["o-1"])
+
+
+async def test_expired_instance_is_dropped_when_it_stops_listening(world: World) -> None:
+    await world.expire()
+
+    world.listener.close()
+
+    await until(lambda: not world.orders.instances)
+
+
+async def test_slow_name_lookup_does_not_make_an_expired_instance_look_dead(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer()
+    monkeypatch.setattr(last_resort, "LOOKUP_WAIT_S", 0.01)
+    monkeypatch.setattr(socket, "getaddrinfo", names.getaddrinfo)
+    stock, live_view = (
+        world.consumer.service("stock"),
+        core_of(world.consumer).views.follow("stock"),
+    )
+    try:
+        await world.operator.register("stock", host="slow.invalid", port=world.port, id="s-1")
+        await until(lambda: bool(stock.records))
+        await world.registry.silence("s-1")
+        await world.registry.clock.advance(11)
+
+        await until(lambda: not stock.records and not live_view.last_resort.is_checking)
+        assert stock.pick().id == "s-1"
+    finally:
+        names.go_on.set()
+
+    world.listener.close()
+    await until(lambda: not stock.instances)
+
+
+async def test_expired_instance_is_skipped_after_its_calls_fail(world: World) -> None:
+    await world.expire()
+
+    for _ in range(2):
+        with suppress(TimeoutError):
+            async with world.orders.call():
+                raise TimeoutError
+        await asyncio.sleep(0.01)  # Failures that overlap count as one.
+
+    await until(lambda: not world.orders.instances)
+
+
+def test_plain_classes_call_an_expired_provider_until_its_url_is_deregistered(
+    listener: socket.socket,
+) -> None:
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    with (
+        testing.registry() as registry,
+        closing(waypost.ServiceRegistry(registry.address)) as provider,
+        closing(waypost.ServiceRegistry(registry.address)) as consumer,
+    ):
+        provider.register("orders", url)
+        assert consumer.get_service("orders") == url
+        registry.silence(url)
+        registry.clock.advance(11)
+        assert (registry.instances("orders"), consumer.get_service("orders")) == ([], url)
+
+        consumer.deregister("orders", url)
+
+        deadline = time.monotonic() + 10
+        while consumer.get_service("orders") is not None:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
+
+async def withdraw(world: World, how: str) -> None:
+    with suppress(UnknownService):
+        if how == "drain":
+            await world.operator.drain("orders", "o-1", deadline=0.01)
+        elif how == "deregister":
+            await world.operator.deregister("orders", "o-1")
+        else:
+            await world.operator.register("stock", host="127.0.0.1", port=world.port, id="s-1")
+            await world.operator.deregister("stock", "s-1")
+
+
+@pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
+async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
+    world: World, how: str
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    await withdraw(world, how)
+
+    await until(lambda: not world.orders.instances)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("catalog/deregister", {"Node": "127.0.0.1", "ServiceID": "o-1"}),
+        ("catalog/deregister", {"Node": "127.0.0.1"}),
+        ("agent/service/deregister/o-1?node=127.0.0.1", None),
+        ("agent/service/maintenance/o-1?enable=true&node=127.0.0.1", None),
+        ("agent/maintenance?enable=true&node=127.0.0.1", None),
+        ("txn", [{"Service": {"Verb": "delete", "Node": "127.0.0.1", "Service": {"ID": "o-1"}}}]),
+        ("txn", [{"Node": {"Verb": "delete", "Node": {"Node": "127.0.0.1"}}}]),
+        ("txn", [DELETE_CAS]),
+        ("txn", [{"Node": {"Verb": "delete-cas", "Node": {"Node": "127.0.0.1"}}}]),
+    ],
+)
+async def test_consul_api_withdraws_an_expired_instance(
+    world: World, path: str, body: object
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    async with httpx.AsyncClient(verify=False) as http:
+        await http.put(f"http://{await world.registry.open_http()}/v1/{path}", json=body)
+
+    await until(lambda: not world.orders.instances)
+
+
+async def test_consul_transaction_with_a_failed_guard_withdraws_nothing(world: World) -> None:
+    await world.expire()
+
+    async with httpx.AsyncClient(verify=False) as http:
+        guard = {"KV": {"Verb": "check-index", "Key": "missing", "Index": 1}}
+        await http.put(
+            f"http://{await world.registry.open_http()}/v1/txn", json=[guard, DELETE_CAS]
+        )
+
+    assert await core_of(world.operator).expired("orders")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("POST", "api/v1/services/orders/instances/o-1/weight", {"weight": 0}),
+        ("POST", "api/v1/services/orders/instances/o-1/checks/c/report", {"status": "critical"}),
+        ("PUT", "eureka/apps/ORDERS/o-1/status?value=OUT_OF_SERVICE", None),
+    ],
+)
+async def test_other_ways_to_drain_withdraw_an_expired_instance(
+    world: World, method: str, path: str, body: object
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/{path}"
+        assert (await http.request(method, url, json=body)).status_code == 404
+
+    await until(lambda: not world.orders.instances)
+
+
+@pytest.mark.parametrize("change", [{"enabled": "false"}, {"weight": "0"}])
+async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(
+    world: World, change: dict[str, str]
+) -> None:
+    host = {"serviceName": "stock", "ip": "127.0.0.1", "port": str(world.port)}
+    stock = world.consumer.service("stock")
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/nacos/v1/ns/instance"
+        (await http.post(url, params=host)).raise_for_status()
+        await until(lambda: bool(stock.records))
+        await world.registry.clock.advance(31)
+        await until(lambda: not stock.records)
+        assert stock.instances
+
+        await http.put(url, params=host | change)
+
+    await until(lambda: not stock.instances)
+
+
+async def test_consul_api_does_not_remove_an_id_that_moved_to_another_node(world: World) -> None:
+    await world.expire()
+    await world.operator.register("orders", host="127.0.0.2", port=world.port, id="o-1")
+
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/v1/catalog/deregister"
+        await http.put(url, json={"Node": "127.0.0.1", "ServiceID": "o-1"})
+
+    assert len(await world.registry.instances("orders", "any")) == 1
+
+
+@pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
+async def test_instance_that_was_withdrawn_during_a_disconnect_is_not_used(
+    world: World, how: str
+) -> None:
+    world.lose_watch()
+    await world.registry.silence("o-1")
+    await withdraw(world, how)
+    await world.registry.clock.advance(11)
+
+    await world.reload()
+
+    await until(lambda: not world.orders.instances)
+    with pytest.raises(NoInstance):
+        world.orders.pick()
+
+
+async def test_instance_that_expired_during_a_disconnect_is_used(world: World) -> None:
+    world.lose_watch()
+    await world.expire()
+
+    await world.reload()
+
+    assert world.orders.pick().id == "o-1"
+
+
+async def test_expired_instance_stays_in_use_without_the_registry(world: World) -> None:
+    await world.expire()
+
+    await world.registry.stop()
+    await until(lambda: world.orders.source == "cache")
+
+    assert world.orders.pick().id == "o-1"

@@ -1,0 +1,84 @@
+"""A view has its service's routing rule from the node, across reconnects, and from the cache."""
+
+import asyncio
+from pathlib import Path
+
+import msgspec
+
+from tests.unit.client.records import record
+from tests.unit.client.scripted import connect_here, scripted
+from tests.unit.client.test_live_views import begun, scenario
+from waypost._client import service_cache
+from waypost._client.service_cache import CachedService, ServiceCache
+from waypost._protocol import wire
+from waypost._protocol.routing import RoutingRule
+
+RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
+
+
+async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> None:
+    async with scenario() as (registry, node):
+        watch = registry.watch("orders")
+        view = watch._queue.live_view
+        refreshed: list[RoutingRule | None] = []
+        view.refreshes.append(lambda: refreshed.append(view.rule))
+        watch_id, _ = await begun(node)
+        node.peer.send(wire.RULE, watch_id, RULE)
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
+        await node.expect(wire.SEEN)
+        node.peer.send(wire.RULE, watch_id, RoutingRule({"2": 100.0}))
+        node.peer.close()
+
+        watch_id, _ = await begun(node)
+        node.peer.send(wire.BOOKMARK, watch_id, 4)  # A node that is behind sends no rule.
+        await node.expect(wire.SEEN)
+        node.peer.send(wire.RULE, watch_id, msgspec.Raw(wire.encode(None)))
+        node.peer.send(wire.BOOKMARK, watch_id, 5)
+        await node.expect(wire.SEEN)
+
+        assert refreshed == [RULE, RULE, None]
+
+
+async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path) -> None:
+    async with scripted() as node:
+        address = str(node.address)
+        async with connect_here(address, cache_dir=tmp_path) as registry:
+            watch = registry.watch("orders")
+            watch_id, _ = await begun(node)
+            node.peer.send(wire.RULE, watch_id, RULE)
+            node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
+            await node.expect(wire.SEEN)
+
+    async with connect_here(address, cache_dir=tmp_path) as registry:
+        watch = registry.watch("orders")
+        await watch.ready()
+
+        assert (watch.source, watch._queue.live_view.rule) == ("disk", RULE)
+
+
+async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
+    watcher, resolver = ServiceCache(tmp_path, "r:1"), ServiceCache(tmp_path, "r:1")
+    watched = watcher.known("orders", "c1", 1_000, [], 4)
+    watcher.remember(msgspec.structs.replace(watched, rule=RULE, is_rule_known=True))
+    await watcher.close()
+
+    resolved = resolver.known("orders", "c1", 2_000, [record("o1")], 5)
+    resolver.remember(resolved)
+    assert resolver.rule_of(resolved) == RULE
+    await resolver.close()
+
+    recalled = ServiceCache(tmp_path, "r:1").recall("orders")
+    assert recalled is not None
+    assert (recalled[0].revision, recalled[0].rule) == (5, RULE)
+
+
+async def test_checksum_of_a_file_without_rule_fields_is_verified(tmp_path: Path) -> None:
+    cache = ServiceCache(tmp_path, "r:1")
+    entry = CachedService(1, "r:1", "orders", "c1", 1_000, [], 4, bytes(4))
+    content = wire.encode(msgspec.structs.astuple(entry)[:8])
+    write = cache._path("orders").write_bytes
+
+    await asyncio.to_thread(write, content[:-4] + service_cache._checksum(content))
+    assert cache.recall("orders") is not None
+    await asyncio.to_thread(write, content)
+    assert cache.recall("orders") is None

@@ -1,0 +1,243 @@
+"""Tests for the cache that serves results while the registry is unreachable."""
+
+import asyncio
+import logging
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.unit.client.records import record
+from tests.unit.client.scripted import Peer, scripted
+from waypost._client import service_cache
+from waypost._client.connect import connect
+from waypost._client.service_cache import CachedService, ServiceCache, directory_default
+from waypost._protocol import wire
+from waypost.errors import Unavailable
+
+
+async def written(directory: Path, *services: str, registry: str = "r:1") -> None:
+    cache = ServiceCache(directory, registry)
+    for service in services:
+        known = cache.known(service, "c1", 1000, [record("o1", service=service)])
+        cache.remember(known)
+    await cache.close()
+
+
+async def test_cache_written_by_one_process_is_read_by_another(tmp_path: Path) -> None:
+    await written(tmp_path / "made", "orders")
+
+    recalled = ServiceCache(tmp_path / "made", "r:1").recall("orders")
+
+    assert recalled is not None
+    known, source = recalled
+    assert source == "disk"
+    assert (known.cluster, known.as_of_ms) == ("c1", 1000)
+    assert known.records == [record("o1")]
+    assert (tmp_path / "made").stat().st_mode & 0o777 == 0o700
+
+
+async def test_registries_and_services_are_told_apart(tmp_path: Path) -> None:
+    await written(tmp_path, "orders")
+
+    assert ServiceCache(tmp_path, "other:1").recall("orders") is None
+    assert ServiceCache(tmp_path, "r:1").recall("web") is None
+
+
+async def test_without_a_directory_it_remembers_and_writes_nothing(tmp_path: Path) -> None:
+    cache = ServiceCache(None, "r:1")
+    cache.remember(cache.known("orders", "c1", 1000, []))
+    recalled = cache.recall("orders")
+    assert recalled is not None
+    assert recalled[1] == "cache"
+    await cache.close()
+
+
+@pytest.mark.parametrize("content", [b"", b"\xc1", b"\x95\x01", b"garbage" * 100])
+async def test_a_damaged_file_is_reported_and_not_used(
+    tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    await written(tmp_path, "orders")
+    (file,) = tmp_path.iterdir()
+    file.write_bytes(content)
+
+    with caplog.at_level(logging.WARNING, "waypost"):
+        assert ServiceCache(tmp_path, "r:1").recall("orders") is None
+
+    assert str(file) in caplog.text
+
+
+async def test_a_directory_that_cannot_be_written_is_reported_once_and_fails_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    in_the_way = tmp_path / "file"
+    in_the_way.write_bytes(b"")
+
+    with caplog.at_level(logging.WARNING, "waypost"):
+        await written(in_the_way, "orders", "web")
+
+    assert len(caplog.records) == 1
+    assert str(in_the_way) in caplog.text
+
+
+async def test_no_more_files_are_kept_than_there_may_be_and_the_oldest_go(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_cache, "FILES_MAX", 3)
+    for age, service in enumerate("abcd"):
+        await written(tmp_path, service)
+        for file in tmp_path.iterdir():
+            stat = file.stat()
+            os.utime(file, (stat.st_atime, stat.st_mtime - 10 + age))
+    await written(tmp_path, "e")
+
+    cache = ServiceCache(tmp_path, "r:1")
+
+    assert len(list(tmp_path.iterdir())) == 3
+    assert cache.recall("e") is not None
+    assert cache.recall("a") is None
+
+
+async def test_a_service_that_is_too_large_is_not_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await written(tmp_path, "orders")
+    monkeypatch.setattr(service_cache, "FILE_BYTES_MAX", 20)
+
+    with caplog.at_level(logging.WARNING, "waypost"):
+        await written(tmp_path, "orders")
+
+    assert list(tmp_path.iterdir()) == []
+    assert "limit 20" in caplog.text
+
+
+def test_memory_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
+    cache = ServiceCache(None, "r:1")
+    for service in "abc":
+        cache.remember(cache.known(service, "c1", 1, []))
+
+    assert [cache.recall(service) is None for service in "abc"] == [True, False, False]
+
+
+async def test_many_changes_within_a_second_are_one_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_cache, "WRITE_AFTER_S", 0.05)
+
+    made: list[CachedService] = []
+    cache = ServiceCache(tmp_path, "r:1")
+
+    def make() -> CachedService:
+        made.append(cache.known("orders", "c1", len(made), []))
+        return made[-1]
+
+    for _ in range(100):
+        cache.write_later("orders", make)
+    while not list(tmp_path.glob("*.msgpack")):
+        await asyncio.sleep(0.005)
+    assert len(made) == 1
+    await cache.close()
+    assert len(made) == 1
+
+
+def test_the_cache_is_where_caches_belong(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", "/var/cache/me")
+    assert directory_default() == Path("/var/cache/me/waypost")
+    for no_path in ("", "relative"):
+        monkeypatch.setenv("XDG_CACHE_HOME", no_path)
+        assert directory_default() == Path.home() / ".cache" / "waypost"
+
+
+async def taught(directory: Path) -> str:
+    """Let a client learn one service from a registry that is gone afterwards."""
+
+    async with scripted() as node:
+
+        def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
+            peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1", port=9001)]))
+
+        node.responders[wire.WATCH] = snapshot
+        async with connect(str(node.address), cache_dir=directory) as registry:
+            await registry.service("orders").ready()
+        return str(node.address)
+
+
+async def test_a_consumer_that_starts_while_the_registry_is_away_uses_what_is_on_disk(
+    tmp_path: Path,
+) -> None:
+    before = time.time()
+    address = await taught(tmp_path)
+
+    async with connect(address, cache_dir=tmp_path) as registry:
+        orders = registry.service("orders")
+        async with orders.call() as instance:
+            assert instance.port == 9001
+        assert orders.source == "disk"
+        assert before - 1 <= orders.as_of <= time.time()
+        assert 0 <= orders.age < 60
+        result = await registry.resolve("orders")
+        assert (result.source, [i.port for i in result.instances]) == ("disk", [9001])
+        assert 0 <= result.age < 60
+        watch = registry.watch("orders")
+        assert (await anext(watch)).record.instance.port == 9001
+        assert watch.source == "disk"
+
+
+async def test_nothing_is_made_up_for_what_was_never_known(tmp_path: Path) -> None:
+    address = await taught(tmp_path)
+
+    async with connect(address, cache_dir=tmp_path) as registry:
+        with pytest.raises(Unavailable):
+            await registry.resolve("web")
+        with pytest.raises(Unavailable):
+            await registry.service("web").ready()
+        with pytest.raises(Unavailable):
+            await registry.resolve("orders", max_stale=3600)
+        with pytest.raises(Unavailable):
+            await registry.resolve("orders", consistency="linearizable")
+
+
+async def test_the_registry_replaces_what_was_on_disk_as_soon_as_it_answers(tmp_path: Path) -> None:
+    address = await taught(tmp_path)
+    host, _, port = address.rpartition(":")
+
+    async with connect(address, cache_dir=tmp_path) as registry:
+        watch = registry.watch("orders")
+        assert (await anext(watch)).record.instance.port == 9001
+        async with scripted() as node:
+            node.cluster, node.revision = "c1", 5
+
+            def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
+                assert wire.decode_watch(body).since == 0
+                newer = record("o1", port=9002, revision=5)
+                peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(5, [newer]))
+
+            node.responders[wire.WATCH] = snapshot
+            server = await asyncio.start_server(node.serve, host, int(port))
+            async with server:
+                change = await anext(watch)
+                assert (change.kind, change.record.instance.port) == ("changed", 9002)
+                assert watch.source == "follower"
+                await registry.close()
+
+
+async def test_a_resolve_is_remembered_too_for_when_the_registry_is_lost(tmp_path: Path) -> None:
+    async with scripted() as node:
+
+        def resolved(peer: Peer, frame_id: int, body: bytes) -> None:
+            result = wire.Resolved(4, 0, "leader", True, [record("o1", port=9001)])
+            peer.send(wire.RESOLVED, frame_id, result)
+
+        node.responders[wire.RESOLVE] = resolved
+        async with connect(str(node.address), cache_dir=None) as registry:
+            assert (await registry.resolve("orders")).source == "leader"
+            node.responders.pop(wire.HELLO)
+            node.peer.close()
+            while registry._channel.connection is not None:
+                await asyncio.sleep(0)
+
+            result = await registry.resolve("orders")
+
+            assert (result.source, [i.port for i in result.instances]) == ("cache", [9001])

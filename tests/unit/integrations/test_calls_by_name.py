@@ -1,0 +1,173 @@
+"""Tests for the logic that all adapters share, exercised through one adapter."""
+
+import asyncio
+import copy
+import logging
+import socket
+import time
+
+import pytest
+
+import waypost
+from tests.unit.integrations.callers import caller
+from tests.unit.integrations.replicas import replicas, until
+from waypost.testing._registry import TemporaryRegistry
+
+URL = "http://orders/"
+
+
+async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("waypost.integrations._outbound.route._DECAY_PER_S", 1)
+    async with replicas(*["503"] * 600) as there, caller("aiohttp", there.balancer()) as call:
+        with waypost.explain() as reports:
+            assert {(await call("GET", URL)).status for _ in range(200)} == {503}
+
+        assert len(there.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
+        assert reports[-1].gave_up == "the retry budget is exhausted"
+
+
+@pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
+async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
+    async with replicas("hangs", "hangs") as there:
+        balancer = there.balancer(hedge=0.01)
+        async with caller(name, balancer) as call:
+            task = asyncio.create_task(call("GET", URL))
+            await until(lambda: len(there.requests) == 2)
+            task.cancel()
+            await asyncio.wait([task])
+
+            assert task.cancelled()
+            assert not any(
+                each.in_flight for each in balancer._router.find("orders").service.pool.endpoints
+            )
+
+
+async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
+    import httpx
+
+    async with replicas("streams") as there:
+        transport = waypost.httpx.AsyncTransport(there.balancer(attempt_timeout=0.3))
+        async with (
+            httpx.AsyncClient(transport=transport) as client,
+            client.stream("GET", URL) as response,
+        ):
+            chunks = response.aiter_bytes()
+            assert await anext(chunks) == b"a"
+            asyncio.get_running_loop().call_later(0.5, there.go_on.set)
+            assert [chunk async for chunk in chunks] == [b"b"]
+
+
+async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
+    waypost_registry: TemporaryRegistry, caplog: pytest.LogCaptureFixture
+) -> None:
+    from opentelemetry.sdk.metrics import MeterProvider
+    from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    spans, metrics, tracers = InMemorySpanExporter(), InMemoryMetricReader(), TracerProvider()
+    tracers.add_span_processor(SimpleSpanProcessor(spans))
+    caplog.set_level(logging.DEBUG, "waypost.integrations")
+    async with replicas("503") as there, waypost.connect() as registry, caller("requests") as call:
+        for name, port in zip("abc", there.ports, strict=True):
+            last = await registry.register("orders", port=port, id=name)
+        await last.set_health("critical", "no database")
+        end = waypost.otel.instrument(tracers, MeterProvider([metrics]))
+        with waypost.explain() as reports:
+            await call("GET", URL)
+        end()
+
+    (report,), (span,) = reports, spans.get_finished_spans()
+    assert [each.error for each in report.attempts] == ["503", ""]
+    assert {each.id for each in report.attempts[0].choice.compared} == {"a", "b"}
+    for text in (str(report), caplog.text, span.events[0].attributes["waypost.choice"]):
+        assert "c gets 0% (critical: no database)" in text
+    assert span.attributes["server.service.name"] == "orders"
+    assert span.attributes["network.peer.port"] == there.requests[-1]
+    assert "waypost.call.duration" in metrics.get_metrics_data().to_json()
+
+
+def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, _: [] if host == "typo" else [host])
+    hosts = ("orders", "typo", "db", "db.waypost", "localhost", "example.com")
+    for services, expected in (
+        (None, ["orders", "typo", "db.waypost"]),
+        (["db"], ["db", "db.waypost"]),
+    ):
+        balancer = waypost.Balancer("static:orders=127.0.0.1:1", services=services)
+        assert list(filter(balancer._router.find, hosts)) == expected
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
+)
+def test_a_wrong_setting_is_refused_at_once_by_its_name(wrong: dict[str, object]) -> None:
+    with pytest.raises(waypost.Invalid, match=f"^The {next(iter(wrong))} option "):
+        waypost.Balancer(**wrong)
+
+
+def test_static_instances_need_no_registry() -> None:
+    with waypost.connect("static:a=h:1,[::1]:2;b=h:3,a=h:4") as registry:
+        assert [each.port for each in registry.resolve("a").instances] == [1, 2, 4]
+        assert registry.service("b").pick().port == 3
+        assert registry.register("c", port=1).state == "pending"
+        with pytest.raises(waypost.Unavailable, match="Add NAME=HOST:PORT"):
+            registry.service("c").pick()
+    with pytest.raises(waypost.Invalid, match="'a=h' does not have the form NAME=HOST:PORT"):
+        waypost.connect("static:a=h")
+
+
+async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("waypost.integrations._outbound.route.RETRIES_SPARE", 0)
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        async with replicas(count=1) as there:
+            there.ports.append(hung.getsockname()[1])
+            async with caller("aiohttp", there.balancer(), timeout=6) as call:
+                await asyncio.gather(*(call("GET", URL) for _ in range(80)))
+
+
+async def test_a_read_of_mcp_leaves_a_replica_that_hangs() -> None:
+    import httpx2
+
+    async with replicas("hangs") as there:
+        transport = waypost.mcp.AsyncTransport(there.balancer(hedge=0.1))
+        async with (
+            asyncio.timeout(10),
+            httpx2.AsyncClient(transport=transport, timeout=None) as client,
+        ):
+            assert (await client.post(URL, json={"method": "tools/list"})).status_code == 200
+
+
+async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    import requests
+
+    monkeypatch.setattr("waypost.integrations._outbound.balanced_call.CONNECT_S", 0.05)
+    async with replicas() as there:
+        (original := requests.Session()).mount(
+            "http://", waypost.requests.Adapter(there.balancer())
+        )
+        with copy.deepcopy(original) as session:
+            upload = asyncio.get_running_loop().run_in_executor(
+                None, session.post, URL, bytes(20 << 20)
+            )
+            time.sleep(0.4)  # the replicas run on this loop
+            assert (await upload).status_code == 200
+
+
+async def test_aiohttp_raises_its_own_error_and_the_next_call_is_unaffected() -> None:
+    import aiohttp
+
+    async with replicas(*["closes"] * 3) as there, caller("aiohttp", there.balancer()) as call:
+        with pytest.raises(aiohttp.ServerDisconnectedError):
+            await call("GET", URL, None, {"Idempotency-Key": "1"})
+        there.faults += ["closes"] * 3
+        with pytest.raises(aiohttp.ServerDisconnectedError):
+            await call("POST", URL, None, {"Idempotency-Key": "1"})
+
+        assert (await call("POST", URL)).status == 200
+        assert len(there.requests) == 7

@@ -1,0 +1,158 @@
+"""A client releases the services that it no longer uses, and watches them again on demand."""
+
+import asyncio
+import gc
+import weakref
+from collections.abc import Iterator
+
+import pytest
+
+import waypost
+from tests.unit.integrations.callers import CALLERS, caller
+from tests.unit.integrations.replicas import replicas
+from tests.unit.test_simple import App
+from waypost._client.blocking import current_core
+from waypost._client.core import SWEEP_S, ClientCore
+from waypost._client.service import EMPTY_IDLE_S, IDLE_S
+from waypost._client.thread import client_loop_of
+from waypost.balance import pool
+from waypost.integrations._outbound import balanced_call, instance_pools
+from waypost.testing import TemporaryRegistry, registry
+
+
+@pytest.fixture
+def server() -> Iterator[TemporaryRegistry]:
+    with registry() as temporary:
+        yield temporary
+
+
+@pytest.fixture
+def client(server: TemporaryRegistry) -> Iterator[waypost.BlockingRegistry]:
+    with waypost.connect(server.address, cache_dir=None) as connected:
+        connected.register("orders", port=1, ttl=0)
+        yield connected
+
+
+def idle(core: ClientCore, seconds: float) -> None:
+    """Run the sweeps that are due in slightly more than the given time."""
+    for _ in range(int(seconds / SWEEP_S) + 2):
+        client_loop_of(core).call(core.sweep)
+
+
+def wait_until_disconnected(core: ClientCore) -> None:
+    async def disconnected() -> None:
+        while core.views.connection is not None:
+            await asyncio.sleep(0.001)
+
+    client_loop_of(core).wait(asyncio.wait_for(disconnected(), 20))
+
+
+def test_unused_services_are_released_and_empty_ones_first(
+    client: waypost.BlockingRegistry,
+) -> None:
+    for name in ("orders", "gone-1", "gone-2"):
+        client.service(name).ready()
+    assert client.status().watchers == 3
+
+    idle(current_core(client), EMPTY_IDLE_S)
+    assert client.status().watchers == 1
+    idle(current_core(client), IDLE_S)
+    assert client.status().watchers == 0
+
+    assert client.service("orders").pick().port == 1
+
+
+def test_held_handle_keeps_receiving_changes(
+    server: TemporaryRegistry, client: waypost.BlockingRegistry
+) -> None:
+    orders = client.service("orders")
+    orders.ready()
+
+    idle(current_core(client), IDLE_S)
+    client.register("orders", port=2)
+    server.settle()
+
+    assert len(orders.instances) == 2
+
+
+def test_call_in_flight_keeps_the_watch(client: waypost.BlockingRegistry) -> None:
+    core = current_core(client)
+    service = core.service("orders", "random")
+    client_loop_of(core).wait(service.ready())
+    service.begin(service.pool.pick())
+
+    idle(core, IDLE_S)
+
+    assert client.status().watchers == 1
+
+
+async def test_asyncio_handle_holds_its_service_until_it_is_dropped(
+    server: TemporaryRegistry,
+) -> None:
+    async with waypost.connect(server.address, cache_dir=None) as client:
+        orders = client.service("orders")
+        await orders.ready()
+        idle(current_core(client), IDLE_S)
+        assert client.service("orders") is orders
+        assert (await client.status()).watchers == 1
+
+        del orders
+        idle(current_core(client), IDLE_S)
+
+        assert (await client.status()).watchers == 0
+
+
+@pytest.mark.parametrize("idle_before_s", [0, IDLE_S])
+def test_instances_survive_an_outage_whether_or_not_the_watch_was_released(
+    server: TemporaryRegistry, client: waypost.BlockingRegistry, idle_before_s: float
+) -> None:
+    core = current_core(client)
+    client.service("orders").ready()
+    idle(core, idle_before_s)
+
+    server.stop()
+    wait_until_disconnected(core)
+    idle(core, IDLE_S)
+
+    assert client.service("orders").pick().port == 1
+
+
+@pytest.mark.parametrize("name", CALLERS)
+async def test_integration_frees_an_idle_service_and_finds_it_again(
+    name: str, server: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(instance_pools, "SWEEP_S", 0)
+    # Treat every call as fast, so that the second one takes the path that records no outcome.
+    monkeypatch.setattr(pool, "KNOWN_S", 60)
+    monkeypatch.setattr(balanced_call, "KNOWN_S", 60)
+    async with replicas() as there, waypost.connect(server.address, cache_dir=None) as client:
+        await client.register("orders", port=there.ports[0])
+        balancer = waypost.Balancer(client)
+        async with caller(name, balancer) as call:
+            for _ in range(2):
+                await call("GET", "http://orders/")
+            first = weakref.ref(balancer._router.routes["orders"].service)
+
+            idle(current_core(client), IDLE_S)
+
+            assert not balancer._router.routes
+            assert (await call("GET", "http://orders/")).status == 200
+            gc.collect()
+            assert first() is None
+
+
+def test_plain_consumer_releases_its_watch_and_can_still_fail_over() -> None:
+    app = App()
+    with (
+        waypost.ServiceRegistry(embedded=True) as plain,
+        waypost.ServiceConsumer("orders", plain) as consumer,
+    ):
+        plain.register("orders", "http://127.0.0.1:9")
+        url = consumer.get_service_url()
+
+        idle(current_core(plain._client), IDLE_S)
+        assert plain._client.status().watchers == 0
+
+        plain.register("orders", app.url)
+        assert consumer.call_service(url).status_code == 200
+    app.close()

@@ -1,0 +1,19 @@
+"""A streamed urllib3 response remains a regular file object."""
+
+import asyncio
+import io
+
+import waypost
+from tests.unit.integrations.replicas import replicas
+
+
+async def test_streamed_response_can_be_read_as_text() -> None:
+    def read(balancer: waypost.Balancer) -> str:
+        with waypost.urllib3.PoolManager(balancer) as http:
+            response = http.request("GET", "http://orders/", preload_content=False)
+            response.auto_close = False
+            with io.TextIOWrapper(response, "ascii") as text:
+                return text.readline()
+
+    async with replicas() as there:
+        assert await asyncio.to_thread(read, there.balancer()) == "get / http/1.1\n"

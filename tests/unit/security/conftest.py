@@ -1,0 +1,1 @@
+from tests.system.security.conftest import node, server, server_options  # noqa: F401

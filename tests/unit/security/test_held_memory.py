@@ -1,0 +1,239 @@
+"""The memory that a client's connections hold is limited on every listener."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import struct
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import pytest
+
+from tests.system.contract.clusters import until
+from tests.system.security.secured import allow, bearer, connected
+from tests.unit.server.api.mounted import Mounted, mounted
+from tests.unit.server.api.nacos.peer import UNARY, framed, payload
+from tests.unit.server.api.nacos.peer import Peer as NacosPeer
+from waypost._protocol import wire
+from waypost._protocol.commands import PutKey
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.host_port import split_host_port
+from waypost._server.api.http_server import connection
+from waypost._server.api.xds import server as xds
+from waypost._server.app import Server
+from waypost._server.registry.auth import limits, unread
+from waypost._server.registry.auth.limits import Limits
+from waypost.model._limits import HEADER_FIELDS_MAX
+
+GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n"
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Send = Callable[..., Awaitable[Stream]]
+
+
+@pytest.fixture
+async def send() -> AsyncIterator[Send]:
+    """Return a function that sends data on a new connection with a small receive buffer."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def send(address: str, data: bytes, tls: ssl.SSLContext | None = None) -> Stream:
+        client = socket.socket()
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        client.connect(split_host_port(address))
+        name = None if tls is None else "localhost"
+        reader, writer = await asyncio.open_connection(sock=client, ssl=tls, server_hostname=name)
+        writers.append(writer)
+        writer.write(data)
+        return reader, writer
+
+    yield send
+    for writer in writers:
+        writer.transport.abort()
+
+
+async def first_line(streams: list[Stream]) -> bytes:
+    """Return the first line that any of the connections receives, or b"" if one is closed."""
+    tasks = [asyncio.create_task(reader.readline()) for reader, _ in streams]
+    done, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in others:
+        task.cancel()
+    errors = [task.exception() for task in done]
+    return b"" if any(errors) else done.pop().result()
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1),
+        GET + b"a: b\r\n" * (HEADER_FIELDS_MAX + 1) + b"\r\n",
+        b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n0\r\na: "
+        + b"b" * 100_000,
+    ],
+    ids=["unfinished", "finished", "trailer"],
+)
+async def test_too_many_headers_get_431(send: Send, request_bytes: bytes) -> None:
+    async with mounted() as server:
+        assert b" 431 " in await first_line([await send(server.server.http_address, request_bytes)])
+
+
+async def test_slow_head_gets_408(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "HEAD_TIMEOUT_S", 0.01)
+    async with mounted() as server:
+        assert b" 408 " in await first_line([await send(server.server.http_address, GET)])
+
+
+async def test_trailers_are_not_headers(node: Server, send: Send) -> None:
+    token = await allow(node, "pay", keys=("*",))
+    head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+    body = b"1\r\nx\r\n0\r\nAuthorization: Bearer %b\r\n\r\n" % token.encode()
+
+    assert b" 200 " not in await first_line([await send(node.http_address, head + body)])
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        GET + b"a: " + b"b" * 30_000,
+        b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 30001\r\n\r\n"
+        + bytes(30_000),
+        b"GET /v1/kv/a?index=1 HTTP/1.1\r\nHost: localhost\r\na: " + b"b" * 30_000 + b"\r\n\r\n",
+    ],
+    ids=["head", "body", "blocking query"],
+)
+async def test_http_requests_count_for_their_sender(
+    send: Send, monkeypatch: pytest.MonkeyPatch, request_bytes: bytes
+) -> None:
+    monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
+    async with mounted() as server:
+        await server.registry.write([PutKey("a", b"")])
+        streams = [await send(server.server.http_address, request_bytes) for _ in range(5)]
+
+        assert b" 429 " in await first_line(streams)
+        await server.request("/healthz")
+
+
+async def test_slow_uploads_of_one_identity_do_not_count_for_another(
+    node: Server, server: Mounted, send: Send, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
+    pay, orders = await allow(node, "pay", keys=("*",)), await allow(node, "orders", keys=("*",))
+    head = b"PUT /v1/kv/a HTTP/1.1\r\nAuthorization: Bearer %b\r\nContent-Length: 60001\r\n\r\n"
+    streams = [await send(node.http_address, head % pay.encode() + bytes(60_000)) for _ in "ab"]
+    assert b" 429 " in await first_line(streams)
+
+    await server.request("/v1/kv/b", method="PUT", headers=bearer(orders), content=bytes(60_000))
+
+
+async def test_unfinished_dns_queries_count_for_their_sender(
+    send: Send, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
+    async with mounted(dns_port=0) as server:
+        query = struct.pack("!H", 60_000) + bytes(59_999)
+        streams = [await send(server.server.addresses["dns"], query) for _ in range(2)]
+
+        assert await first_line(streams) == b""
+
+
+@pytest.mark.parametrize("server_options", [{"https_port": 0}])
+@pytest.mark.parametrize("protocol", ["http", "https", "native"])
+async def test_stalled_readers_are_disconnected(
+    node: Server, send: Send, monkeypatch: pytest.MonkeyPatch, protocol: str
+) -> None:
+    token, present = await allow(node, "big"), node.node.connection_tracker.present
+    async with connected(node, token) as peer:
+        for number in range(12):
+            await peer.register("big", str(number), tags=("x" * 60_000,))
+    data = b"GET /api/v1/services/big?health=any HTTP/1.1\r\nAuthorization: Bearer %b\r\n\r\n"
+    data, tls = data % token.encode() * 9, None
+    if protocol == "native":
+        data = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, token=token)))
+        data += encode_frame(wire.RESOLVE, 2, wire.encode(wire.Resolve("big"))) * 9
+    elif protocol == "https":
+        tls = ssl.create_default_context()
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    for _ in range(3):
+        await send(node.addresses[protocol], data, tls)
+    await until(lambda: sum(each._unread is not None for each in present) == 3)
+
+    monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
+    monkeypatch.setattr(unread, "STALLED_NS", 0)
+
+    await until(lambda: len(present) == 1)
+
+
+def test_shared_response_counts_once() -> None:
+    class Transport(asyncio.WriteTransport):
+        def abort(self) -> None:
+            aborted.append(self)
+
+    aborted: list[Transport] = []
+    responses, size = unread.UnreadResponses(), unread.UNREAD_BYTES_MAX // 2
+    for response in ("a", "a", "a", "b"):
+        responses.add(Transport(), response, size, 0)
+    assert not aborted
+
+    responses.add(last := Transport(), "c", size, 0)
+    assert aborted == [last]
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=3_000)}])
+async def test_watch_names_count_in_bytes(node: Server) -> None:
+    async with connected(node, await allow(node, "pay")) as peer:
+        first = peer.request(wire.WATCH, wire.Watch("a" * 2_000))
+        await peer.receive(wire.SNAPSHOT, first)
+
+        fault = await peer.fault(peer.request(wire.WATCH, wire.Watch("b" * 2_000)))
+        assert "--limit bytes=N" in fault.message
+        peer.send_frame(wire.UNWATCH, first)
+        await peer.receive(wire.SNAPSHOT, peer.request(wire.WATCH, wire.Watch("b" * 2_000)))
+
+
+async def test_nacos_subscriptions_count_in_bytes() -> None:
+    async with mounted(limits=Limits(bytes=4_000)) as server:
+        peer = await NacosPeer.connect(server.server.addresses["nacos"])
+        with contextlib.closing(peer.transport):
+            for code, cluster in ((0, "a"), (503, "b")):
+                fields = {"serviceName": "orders", "clusters": cluster * 1_000}
+                await peer.request("SubscribeServiceRequest", code, **fields)
+
+
+async def test_locked_keys_are_limited_per_minute(
+    node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "LOCKED_BYTES_PER_MINUTE", 1_000)
+    headers = bearer(await allow(node, "pay", keys=("*",)))
+    session = await server.request("/v1/session/create", method="PUT", headers=headers)
+    acquire = {"acquire": session.json()["ID"]}
+
+    await server.request("/v1/kv/a", method="PUT", headers=headers, params=acquire)
+    await server.request(
+        f"/v1/kv/{'b' * 1_000}", 429, method="PUT", headers=headers, params=acquire
+    )
+
+
+async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
+    monkeypatch.setattr(unread, "STALLED_NS", 0)
+    async with mounted() as server, contextlib.AsyncExitStack() as stack:
+        peers = [await NacosPeer.connect(server.server.addresses["nacos"]) for _ in range(2)]
+        await peers[0].request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
+        for peer in peers:
+            stack.callback(peer.transport.abort)
+            peer.transport.pause_reading()
+            query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
+            peer.send(peer.open(UNARY), query, ends=True)
+
+        await until(lambda: len(server.server.node.connection_tracker.present) == 1)
+
+
+async def test_large_xds_response_waits_for_room() -> None:
+    async with mounted() as server:
+        client_info = server.server.node.connection_tracker.enter("xds", "127.0.0.1")
+        second = xds._room_for(unread.UNREAD_BYTES_MAX, client_info)
+        async with xds._room_for(unread.UNREAD_BYTES_MAX, client_info):
+            entering = asyncio.ensure_future(second.__aenter__())
+            await asyncio.sleep(0)
+            assert not entering.done()
+
+        await entering
+        await second.__aexit__(None, None, None)

@@ -1,0 +1,199 @@
+"""A greedy client is stopped at its limit, and other clients are unaffected."""
+
+import asyncio
+import contextlib
+import struct
+
+import httpx2
+import pytest
+
+from tests.system.contract.clusters import until
+from tests.system.security.secured import allow, bearer, connected
+from tests.unit.server.api.mounted import Mounted
+from tests.unit.server.api.native.peer import refusal
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register
+from waypost._server.app import Server
+from waypost._server.catalog import history
+from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
+from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
+from waypost._server.transport.tls_listener import HandshakeQueue
+from waypost.errors import Overloaded
+from waypost.model import Instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
+
+WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
+
+
+async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
+    service, _, instance = path.partition("/")
+    url = f"/api/v1/services/{service}/instances/{instance}"
+    return await server.client.put(url, headers=bearer(token), json=WHERE | body)
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
+async def test_instances_stop_at_the_limit_at_every_api(node: Server, server: Mounted) -> None:
+    pay, orders = await allow(node, "pay"), await allow(node, "orders")
+    async with connected(node, pay) as peer:
+        await peer.register("pay", "1")
+        assert (await put(server, pay, "pay/2")).is_success
+
+        refused = refusal(await peer.write(Register(Instance("pay", "3", "127.1.0.1", 80))))
+        assert "--limit instances=N" in refused.message
+        eureka = {
+            "app": "PAY",
+            "hostName": "h",
+            "ipAddr": "127.1.0.1",
+            "port": 80,
+            "dataCenterInfo": {"name": "MyOwn"},
+        }
+        for response in (
+            await put(server, pay, "pay/3"),
+            await server.client.put(
+                "/v1/agent/service/register", headers=bearer(pay), json={"Name": "pay"}
+            ),
+            await server.client.post(
+                "/eureka/apps/PAY", headers=bearer(pay), json={"instance": eureka}
+            ),
+        ):
+            assert response.is_error
+            assert "the limit is 2" in response.text
+
+        assert (await put(server, orders, "orders/1")).is_success
+        assert (await put(server, pay, "pay/2", weight=5)).is_success
+        await peer.write(Deregister("pay", "1"))
+        assert (await put(server, pay, "pay/3")).is_success
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000)}])
+async def test_memory_stops_at_the_limit(node: Server, server: Mounted) -> None:
+    pay = await allow(node, "pay", keys=("pay/",))
+    meta = {str(n): "x" * 500 for n in range(60)}
+
+    large = [(await put(server, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
+    key = await server.client.put("/v1/kv/pay/a", headers=bearer(pay), content=bytes(30_000))
+
+    assert large == [True, True, True, False, False]
+    assert "--limit bytes=N" in key.text
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(checks=100)}])
+async def test_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
+    ddos = await allow(node, "ddos")
+    checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
+
+    probed = [(await put(server, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
+
+    assert probed == [True, True, False, False]
+    assert node.node.catalog.checks.count == 80
+
+
+async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
+    node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "BYTES_MAX", 1 << 20)
+    async with connected(node, await allow(node, "pay")) as peer:
+        for number in range(50):
+            await peer.register("pay", "1", tags=(str(number).ljust(60_000, "x"),))
+
+    assert len(node.node.catalog.history) == history.BYTES_MAX // 60_000
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])
+async def test_connections_and_watches_count_by_identity_and_not_by_address(
+    node: Server, server: Mounted
+) -> None:
+    pay, orders = await allow(node, "pay"), await allow(node, "orders")
+    async with connected(node, pay) as one, connected(node, pay) as two:
+        with pytest.raises(Overloaded, match="--limit connections=N"):
+            async with connected(node, pay):
+                pass
+        assert "--limit connections=N" in (await put(server, pay, "pay/1")).text
+        assert (await put(server, orders, "orders/1")).is_success
+
+        await one.receive(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
+        assert "watches" in (await two.fault(two.request(wire.WATCH, wire.Watch("orders")))).message
+    await until(lambda: not node.node.clients.connections)
+    async with connected(node, pay) as again:
+        await again.receive(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
+async def test_idle_strangers_count_by_their_address(node: Server, server: Mounted) -> None:
+    host, port = node.http_address.split(":")
+    idle = [
+        await asyncio.open_connection(host, int(port), local_addr=("127.0.0.9", 0))
+        for _ in range(3)
+    ]
+
+    assert b" 429 " in await idle[2][0].readline()
+    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+    for _reader, writer in idle:
+        writer.close()
+
+
+async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted) -> None:
+    pay, size = await allow(node, "pay"), REQUEST_BYTES_MAX
+    async with contextlib.AsyncExitStack() as stack:
+        count = UNFINISHED_BYTES_MAX // size + 1
+        peers = [await stack.enter_async_context(connected(node, pay)) for _ in range(count)]
+        for peer in peers:
+            peer.raw(struct.pack(">IBI", size, wire.WRITE, 9), bytes(size - 100))
+
+        faults = [asyncio.create_task(peer.fault(0)) for peer in peers]
+        done, others = await asyncio.wait(faults, return_when=asyncio.FIRST_COMPLETED)
+        for task in others:
+            task.cancel()
+        assert "unfinished" in done.pop().result().message
+        assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(writes=1)}])
+async def test_rate_limited_writer_gets_retry_after(node: Server, server: Mounted) -> None:
+    pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
+    async with connected(node, pay) as peer:
+        await peer.write(*many)
+
+        assert (await peer.fault(peer.request(wire.WRITE, many))).retry_after > 10
+    assert int((await put(server, pay, "pay/1")).headers["retry-after"]) > 10
+    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+
+
+def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
+    for size in (1, 7, 250):
+        now_ns, taken = [0], 0
+        usage = Usage("pay", Limits(writes=100), lambda now_ns=now_ns: now_ns[0])
+        for now_ns[0] in range(0, 10**10, 5 * 10**6):
+            with contextlib.suppress(Overloaded):
+                usage.begin_write(size, 1)
+                usage.end_write(size, 1)
+                taken += size
+        assert 1_000 <= taken <= 1_100
+
+
+def test_default_rate_admits_a_fast_client_that_waits_for_its_responses() -> None:
+    usage = Usage("pay", Limits(), lambda: 0)
+    for _ in range(1_000):  # 100,000 registrations with leases in the same second
+        usage.begin_write(200, 20_000)
+        usage.end_write(200, 20_000)
+
+
+def test_flood_within_the_rate_leaves_room_in_the_queue_for_other_identities() -> None:
+    usage, pending = Usage("pay", Limits(), lambda: 0), 0
+    with contextlib.suppress(Overloaded):
+        while True:
+            usage.begin_write(COMMANDS_PER_WRITE_MAX, 1)
+            pending += COMMANDS_PER_WRITE_MAX
+
+    assert pending <= COMMANDS_WAITING_MAX // 8
+
+
+async def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> None:
+    async def run() -> int:
+        queue = HandshakeQueue()
+        flood = [asyncio.create_task(queue.wait("10.6.6.6")) for _ in range(1_000)]
+        await asyncio.sleep(0)
+        await queue.wait("10.0.0.1")
+        return sum(task.done() for task in flood)
+
+    assert await run() <= 10

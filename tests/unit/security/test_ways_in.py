@@ -1,0 +1,251 @@
+"""Tests for authentication through proxies, the Unix socket, the console and certificates."""
+
+import asyncio
+import json
+import os
+import threading
+
+import httpx2
+import pytest
+
+from tests.system.security.secured import (
+    administer,
+    allow,
+    bearer,
+    connected,
+    connection_string_for,
+)
+from tests.unit.server.api.mounted import Mounted
+from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
+from waypost._client.admin import read_audit, read_certificate
+from waypost._protocol import wire
+from waypost._protocol.certificates import generate_key, signing_request
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.app import Server
+from waypost._server.pki.operator_token import operator_token
+from waypost._server.transport.operator_socket import SOCKET_FILE
+from waypost.errors import Invalid, Rejected
+
+SERVICES = "/v1/catalog/services"
+
+
+async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
+    chunks = [chunk async for chunk in read_audit(connection_string_for(node), 600_000, kind)]
+    return [json.loads(line) for line in b"".join(chunks).splitlines()]
+
+
+async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
+    node: Server, server: Mounted
+) -> None:
+    await server.request(SERVICES, 403)
+    await administer(node, "allow", "local", Grants(resolve=("*",)))
+
+    await server.request(SERVICES)
+    await server.request(SERVICES, 403, headers={"X-Forwarded-For": "127.0.0.1"})
+    await server.request(SERVICES, 403, headers={"Host": "evil.example"})
+    await server.request(
+        SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))}
+    )
+    assert "local may resolve *" in node.registry.status().without_token
+
+
+@pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
+async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
+    node: Server, server: Mounted
+) -> None:
+    pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
+
+    await server.request("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
+    await server.request(
+        "/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"}
+    )
+
+    assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
+    assert "sent in plaintext by 10.0.0.7" in node.registry.status().warnings[0]
+
+
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_is_taken_by_the_socket_alone(node: Server, server: Mounted) -> None:
+    path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
+    admin = bearer(await allow(node, "ann", admin=True))
+    assert (await server.client.put(path, json=check, headers=admin)).is_error
+    assert not node.node.catalog.checks.count
+
+    by_socket = httpx2.AsyncHTTPTransport(
+        uds=f"{node.registry.status().data_dir}/{SOCKET_FILE}", verify=False
+    )
+    async with httpx2.AsyncClient(transport=by_socket, base_url="http://localhost") as client:
+        assert (await client.put(path, json=check)).is_success
+
+    assert ("socket", f"uid {os.geteuid()}") in [
+        (e["door"], e["address"]) for e in await trail(node)
+    ]
+
+
+async def test_no_token_of_an_operator_can_be_made_without_the_secret(
+    node: Server, server: Mounted
+) -> None:
+    real = operator_token(node.node.operator_keys[0], 1_000)
+
+    await server.request(SERVICES, headers=bearer(real))
+    await server.request(SERVICES, 403, headers=bearer("0" * 8 + real[8:]))
+    await server.request(SERVICES, 403, headers=bearer(operator_token(b"", 1_000)))
+
+
+async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
+    node: Server, server: Mounted
+) -> None:
+    await administer(node, "open")
+    admin = bearer(await allow(node, "ann", admin=True))
+
+    await server.request("/v1/kv/hers", method="PUT", headers=admin)
+    await server.request("/v1/kv/nobodys", method="PUT")
+
+    assert "hers" in str(await trail(node))
+    assert "nobodys" not in str(await trail(node))
+
+
+async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyone_may(
+    node: Server, server: Mounted
+) -> None:
+    await administer(node, "open")
+    await administer(node, "allow", "anyone", Grants(resolve=("web",)))
+    async with connected(node, "") as unauthenticated:
+        await administer(node, "enforce", anyway=True)
+
+        assert "Reconnect with a token" in (await unauthenticated.fault(0)).message
+
+
+async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(
+    node: Server, server: Mounted
+) -> None:
+    pay = bearer(await allow(node, "pay", keys=("pay/",)))
+    await server.request(
+        "/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"}
+    )
+    session = (await server.request("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
+    await server.request(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
+    catalog = node.node.catalog
+    assert catalog.keys.held_by(session)
+
+    assert (await administer(node, "revoke", "pay")).outcome == 1
+
+    assert catalog.service("pay") is None
+    assert not catalog.keys.held_by(session)
+
+
+async def test_a_watch_says_who_made_a_change_to_operators_alone(
+    node: Server, server: Mounted
+) -> None:
+    async with (
+        connected(node, await allow(node, "orders")) as orders,
+        connected(node, await allow(node, "pay")) as pay,
+        connected(node, await allow(node, "ops", operate=("orders",))) as ops,
+    ):
+        before = node.node.revision
+        for watcher in (pay, ops):
+            watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+            await watcher.receive(wire.SNAPSHOT, 7)
+        await orders.register("orders", "o-1")
+
+        for watcher, by in ((pay, ""), (ops, "orders")):
+            watcher.send_frame(wire.WATCH, 8, wire.Watch("orders", before))
+            for watch_id in (7, 8):
+                (change,) = wire.decode_changes(
+                    await watcher.receive(wire.CHANGES, watch_id)
+                ).changes
+                assert change.by == by
+
+
+async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
+    node: Server, server: Mounted
+) -> None:
+    token = await allow(node, "pay", keys_read=("pay/",))
+    await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
+    await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
+    await server.request(SERVICES, 403, headers=bearer(token[::-1]))
+
+    seen = {(e["by"], e["what"]): e["about"] for e in await trail(node, wire.SIGHTINGS)}
+
+    assert seen["pay", "log-in"] == []
+    assert seen["pay", "read-key"] == ["pay/a"]
+    assert seen["pay", "denied"] == ["PUT /v1/kv/pay/a"]
+    assert seen["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
+
+
+async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
+    node: Server, server: Mounted
+) -> None:
+    await administer(node, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
+    pay = bearer(await allow(node, "pay"))
+
+    async with connected(node) as peer:
+        assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
+    assert "'ci' expires in 48 h" in node.registry.status().warnings[0]
+    assert "'ci'" not in (await server.request("/api/v1/status", headers=pay)).text
+    assert "waypost_tokens_ending 1" in (await server.request("/metrics", headers=pay)).text
+
+
+async def test_a_certificate_is_signed_only_for_the_token_that_asks(
+    node: Server, server: Mounted
+) -> None:
+    pay, orders = await allow(node, "pay"), await allow(node, "orders")
+    request = signing_request(generate_key(), sha256_of(orders))
+
+    assert b"BEGIN CERTIFICATE" in await read_certificate(
+        connection_string_for(node, orders), request
+    )
+    with pytest.raises(Invalid):
+        await read_certificate(connection_string_for(node, pay), request)
+    with pytest.raises(Rejected):
+        await read_certificate(connection_string_for(node), request)
+
+
+@pytest.mark.parametrize("server_options", [{"https_port": 0}])
+async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
+    node: Server, server: Mounted
+) -> None:
+    token = await allow(node, "orders")
+    async with connected(node, token) as peer:
+        await peer.register("orders", "o-1")
+    page = PageServer(0, await asyncio.to_thread(RegistryHttp, connection_string_for(node, token)))
+    threading.Thread(target=page.serve_forever, args=[0.01]).start()
+    url, _mark, code = page.link.partition("#code=")
+    try:
+        async with httpx2.AsyncClient(base_url=url, verify=False) as browser:
+            assert "<script" in (await browser.get("/")).text
+            assert (await browser.get("/console/main.js")).status_code == 200
+            assert (await browser.post("/api/v1/keys")).status_code == 401
+            key = {
+                KEY_HEADER: (await browser.get("/key", headers={KEY_HEADER: code})).json()["key"]
+            }
+            assert "orders" in (await browser.get("/api/v1/services", headers=key)).text
+
+            assert (await browser.get("/key", headers={KEY_HEADER: code})).status_code == 401
+            assert (await browser.get("/api/v1/services")).status_code == 401
+            assert (await browser.get("/", headers={"Host": "evil.example"})).status_code == 403
+            assert not browser.cookies
+    finally:
+        page.shutdown()
+        page.server_close()
+
+
+async def test_connection_follows_each_token_and_each_change_of_its_identity(
+    server: Mounted,
+) -> None:
+    web, db = await allow(server.server, "web"), await allow(server.server, "db")
+
+    async def register(token: str, status: int) -> None:
+        body = {"host": "127.0.0.1", "port": 9}
+        path = "/api/v1/services/web/instances/a"
+        await server.request(
+            path, status, method="PUT", json=body, headers=bearer(token) if token else {}
+        )
+
+    await register(web, 201)
+    await register(db, 403)
+    await register(web, 200)
+    await register("", 401)
+    await register(web, 200)
+    await administer(server.server, "revoke", "web")
+    await register(web, 401)

@@ -1,0 +1,30 @@
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from tests.unit.server.api.mounted import Mounted, mounted
+from waypost._server.agent import consul, session
+
+
+@pytest.fixture
+def server_options() -> dict[str, Any]:
+    return {"dns_port": 0}
+
+
+@pytest.fixture
+async def server(server_options: dict[str, Any]) -> AsyncIterator[Mounted]:
+    async with mounted(**server_options) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "REPORT_S", 0.1)
+    monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
+
+
+@pytest.fixture
+def no_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Respond at once during an outage, instead of waiting for a failover."""
+    monkeypatch.setattr(consul, "HOLD_S", 0)

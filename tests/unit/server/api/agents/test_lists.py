@@ -1,0 +1,410 @@
+"""Tests for the server listings of the MCP registry API and ARD."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.unit.integrations.replicas import until
+from tests.unit.server.api.agents.scripted import (
+    CLOCK,
+    OFFICIAL,
+    STREAM,
+    Scene,
+    chunk,
+    http_response,
+)
+from tests.unit.server.api.mounted import mounted
+from waypost._protocol.agents.descriptions import as_meta
+from waypost._server.api.agents import directory
+from waypost._server.cluster.startup import NodeConfig
+
+EVER = "2000-01-01T00:00:00Z"
+SERVER_CARD = "application/mcp-server-card+json"
+AGENT = {
+    "name": "Planner",
+    "description": "Plans trips",
+    "version": "2",
+    "supportedInterfaces": [{"url": "http://planner/rpc", "protocolBinding": "JSONRPC"}],
+    "skills": [{"id": "plan", "name": "plan", "tags": ["travel"], "examples": ["weather in Rome"]}],
+    "signatures": [{}],
+}
+
+
+async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: Scene) -> None:
+    package = {"registryType": "pypi", "identifier": "clock", "transport": {"type": "stdio"}}
+    replicas = [
+        await scenario.add(version="1.0.0+b", description="x" * 200, packages=[package])
+        for _ in range(2)
+    ]
+    (entry,) = (await scenario.get("/v0/servers", search="Example/CL", unknown="1"))["servers"]
+
+    remotes = [{"type": "streamable-http", "url": f"{each.origin}/mcp"} for each in replicas]
+    assert entry["server"]["remotes"] == remotes
+    assert (entry["server"]["packages"], entry["server"]["description"]) == ([package], "x" * 100)
+    for name in ("/v0.1/servers/com.example%2Fclock", "/v0/servers/com.example/clock"):
+        assert (await scenario.get(f"{name}/versions"))["servers"] == [entry]
+        for rest in ("", "/versions/latest", "/versions/1.0.0%2Bb"):
+            assert await scenario.get(name + rest) == entry
+        assert (await scenario.request(f"{name}/versions/2", 404)).json() == {
+            "error": "Server not found"
+        }
+    card = await scenario.request(f"{CLOCK}/server-card")
+    assert card.json()["remotes"] == remotes
+    assert card.headers["content-type"] == SERVER_CARD
+    assert "packages" not in card.json()
+    await scenario.post("/v0.1/publish", {}, 501)
+
+
+@pytest.mark.parametrize(
+    ("status", "why"),
+    [
+        (200, "200"),
+        (503, "503"),
+        (401, "it needs a token"),
+        (421, "it refuses its address as Host"),
+    ],
+)
+async def test_server_that_fails_the_mcp_check_is_unlisted_with_a_reason(
+    scenario: Scene, status: int, why: str
+) -> None:
+    replica = await scenario.add(to_checks=http_response("hello", status))
+    message = f"not listed until it answers a call of MCP ({why})"
+
+    await until(
+        lambda: message in scenario.registry.unfiltered.record("clock", str(replica.port)).why
+    )
+    assert await scenario.listed(updated_since=EVER) == []
+    await scenario.request(f"{CLOCK}/server-card", 404)
+
+
+async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed(
+    scenario: Scene,
+) -> None:
+    server = {"name": "a/b", "description": "", "version": "1"}
+    await scenario.register("unchecked", "1", meta=as_meta(server, None))
+    await scenario.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
+    await scenario.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
+
+    assert await scenario.listed(updated_since=EVER) == ["internal.waypost/clock 3"]
+
+
+async def test_a_check_passes_although_the_server_leaves_its_stream_open(scenario: Scene) -> None:
+    replica = await scenario.add(
+        to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n')
+    )
+
+    await until(
+        lambda: scenario.registry.unfiltered.record("clock", str(replica.port)).health == "passing",
+        9,
+    )
+
+
+async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of_that(
+    scenario: Scene,
+) -> None:
+    newest, _, older = [
+        await scenario.add(version=each) for each in ("1.10.0", "1.10.0-rc.1", "1.9.0")
+    ]
+    await scenario.add("other")
+    servers = (await scenario.get("/v0.1/servers/com.example%2Fclock/versions"))["servers"]
+    assert [each["_meta"][OFFICIAL]["isLatest"] for each in servers] == [True, False, False]
+    for entry, replica in ((servers[0], newest), (servers[2], older)):
+        assert [each["url"] for each in entry["server"]["remotes"]] == [f"{replica.origin}/mcp"]
+        card = await scenario.get(f"{CLOCK}/versions/{entry['server']['version']}/server-card")
+        assert card["remotes"] == entry["server"]["remotes"]
+
+    requested_at = datetime.now(UTC).isoformat()
+    assert await scenario.listed(updated_since=requested_at) == []
+    await scenario.remove(newest)
+
+    assert await scenario.listed(version="latest") == ["clock 1.10.0-rc.1", "other 1.0.0"]
+    changed = await scenario.listed(updated_since=requested_at)
+    assert changed == ["clock 1.10.0 deleted", "clock 1.10.0-rc.1", "clock 1.9.0"]
+
+
+async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None:
+    config = NodeConfig(data_dir=str(tmp_path))
+    async with mounted(config) as first:
+        replica = await Scene(first).add()
+        await Scene(first).remove(replica)
+        replica.kill()
+    async with mounted(config) as second:
+        await second.registry.unfiltered.barrier()
+        assert await Scene(second).listed() == []
+        assert await Scene(second).listed(updated_since=EVER) == ["clock 1.0.0 deleted"]
+
+
+async def test_a_server_that_is_older_than_the_history_is_listed(scenario: Scene) -> None:
+    await scenario.add()
+    leaving = await scenario.add("old")
+    history = scenario.registry.unfiltered.catalog.history
+    history.latest.clear()
+    history.begin_after(history.revision, 0)
+    await scenario.remove(leaving)
+
+    assert await scenario.listed(updated_since=EVER) == ["clock 1.0.0", "old 1.0.0 deleted"]
+
+
+async def test_only_the_last_entries_that_have_gone_are_kept(
+    scenario: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory, "DELETED_MAX", 2)
+    server = {"name": "com.example/a", "description": "", "version": "1.0.0"}
+    await scenario.add("a", body={"mcp": server, "health": "warning"})
+    for name in "bcde":
+        await scenario.remove(await scenario.add(name))
+
+    assert await scenario.listed(updated_since=EVER) == [
+        "a 1.0.0",
+        "d 1.0.0 deleted",
+        "e 1.0.0 deleted",
+    ]
+
+
+async def test_a_page_misses_nothing_when_an_earlier_entry_goes(scenario: Scene) -> None:
+    first, *_ = [await scenario.add(name) for name in "abc"]
+    cursor = (await scenario.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
+    token = (await scenario.get("/agents", pageSize=2))["pageToken"]
+    search = {"query": {"text": "time"}, "pageSize": 2}
+    search["pageToken"] = (await scenario.post("/search", search)).json()["pageToken"]
+    await scenario.remove(first)
+
+    assert await scenario.listed(cursor=cursor) == ["c 1.0.0"]
+    rest = (
+        await scenario.get("/agents", pageToken=token)
+        | (await scenario.post("/search", search)).json()
+    )
+    assert [each["displayName"] for each in rest["items"] + rest["results"]] == ["c", "c"]
+    assert "pageToken" not in rest
+
+
+async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
+    scenario: Scene,
+) -> None:
+    await scenario.add()
+    await scenario.add("sky", description="Forecasts the weather")
+    await scenario.add("planner", body={"a2a": AGENT})
+
+    items = (await scenario.get("/agents"))["items"]
+    assert len(items) == 3
+    assert all({"identifier", "displayName", "type", "url"} <= set(each) for each in items)
+
+    query = {"text": "weather forecast tools", "filter": {"type": [SERVER_CARD]}}
+    (found,) = (await scenario.post("/search", {"query": query})).json()["results"]
+    assert found["identifier"] == "urn:air:example.com:sky"
+    assert found["score"] in range(1, 101)
+    assert type(found["score"]) is int
+    assert found["source"] == f"http://{scenario.server.http_address}"
+    results = (await scenario.post("/search", {"query": query | {"filter": {}}})).json()["results"]
+    assert [each["displayName"] for each in results] == ["sky", "Planner"]
+
+    explored = await scenario.post(
+        "/explore", {"resultType": {"facets": [{"field": "type", "limit": 1}]}}
+    )
+    facet = {"buckets": [{"value": SERVER_CARD, "count": 2}], "otherCount": 1}
+    assert explored.json() == {"resultType": "facets", "facets": {"type": facet}}
+
+    wanted = f"type = '{SERVER_CARD}' AND createdAfter > '2020-01-01'"
+    ordered = await scenario.get("/agents", filter=wanted, orderBy="displayName DESC")
+    assert [each["displayName"] for each in ordered["items"]] == ["sky", "clock"]
+
+
+async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenario: Scene) -> None:
+    replica = await scenario.add("planner", body={"a2a": AGENT})
+    first = await scenario.request("/.well-known/ard.json")
+    agent, _ = entries = first.json()["entries"]
+
+    assert (await scenario.get("/.well-known/ai-catalog.json"))["entries"] == entries
+    assert await scenario.get(f"/agents/{agent['identifier']}") == agent
+    card = await scenario.get(agent["url"])
+    assert "signatures" not in card
+    await scenario.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
+    assert replica.requests[0][""] == "POST /rpc HTTP/1.1"
+    known = {"if-none-match": first.headers["etag"]}
+    await scenario.request("/.well-known/ard.json", 304, headers=known)
+    await scenario.remove(replica)
+    await scenario.request("/.well-known/ard.json", 200, headers=known)
+    await scenario.request(agent["url"], 404)
+
+
+async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
+    for path, fields in (
+        ("/v0.1/servers", ("limit", "cursor", "updated_since")),
+        ("/agents", ("pageSize", "pageToken", "filter", "orderBy")),
+    ):
+        for field in fields:
+            for value in ("0", "é", "-1"):
+                assert field in (await scenario.request(path, 400, params={field: value})).text
+    for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
+        assert (await scenario.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
+
+
+async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenario: Scene) -> None:
+    port = (await scenario.add()).port
+    server = {"name": "com.example/own", "description": "", "version": "1"}
+    async with waypost.connect(scenario.server.native_address, cache_dir=None) as client:
+        own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
+        await own.update(meta={"a": "b"})
+        await until(
+            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        )
+
+        assert await scenario.listed(search="own") == ["own 1"]
+
+
+async def test_the_api_can_be_closed() -> None:
+    async with mounted(without=["agents"]) as server:
+        for path in ("/v0.1/servers/com.example/clock", "/agents", "/a2a/planner"):
+            await server.request(path, 501)
+        await server.request("/.well-known/ard.json", 404)
+
+
+async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
+    async with mounted() as server:
+        await server.request("/v0.1/auth/github-at", 501, method="POST")
+        await server.request("/v0.1/servers/com.example%2Fclock/status", 501, method="PATCH")
+        await server.request("/v0/servers/a/b/versions/1/status", 501, method="PATCH")
+        await server.request("/v0.1/servers/clock", 404)
+        await server.request("/agents?filter=version>1.0", 400)
+
+
+@pytest.mark.parametrize("title", ["", "x" * 150])
+async def test_a_title_is_fitted_to_the_schema(scenario: Scene, title: str) -> None:
+    await scenario.add(title=title)
+
+    (entry,) = (await scenario.get("/v0.1/servers"))["servers"]
+
+    assert entry["server"].get("title") == (title[:100] or None)
+
+
+async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
+    first, second = await scenario.add(), await scenario.add()
+    await scenario.add(to_checks=http_response("hello", 503))
+    draining = await scenario.add()
+    await scenario.request(f"{draining.path}/drain", method="POST")
+    assert await scenario.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
+
+    await scenario.remove(first)
+    assert await scenario.urls() == [f"{second.origin}/mcp"]
+
+    await scenario.remove(second)
+    (deleted,) = (await scenario.get("/v0.1/servers", include_deleted="true"))["servers"]
+    assert deleted["server"]["remotes"] == []
+
+
+@pytest.mark.parametrize("source", ["meta", "remotes"])
+async def test_url_keeps_the_declared_path_and_query(scenario: Scene, source: str) -> None:
+    remotes = [{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}]
+    body = {"meta": {"mcp": "/v2/?a=b%20c"}} if source == "meta" else None
+    replica = await scenario.add(body=body, remotes=remotes)
+
+    name = "internal.waypost/clock" if body else "com.example/clock"
+    assert await scenario.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
+    (state,) = scenario.registry.unfiltered.catalog.checks.own(("clock", str(replica.port)))
+    assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
+
+
+async def test_listings_allow_cross_origin_reads(scenario: Scene) -> None:
+    await scenario.add()
+
+    for path in ("/v0.1/servers", f"{CLOCK}/server-card"):
+        response = await scenario.request(path, headers={"origin": "https://example.com"})
+        assert response.headers["access-control-allow-origin"] == "*"
+
+
+async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
+    replica = await scenario.add()
+    server = {"name": "com.example/own", "description": "", "version": "1"}
+    check = waypost.Check(mcp="/tools?key=secret")
+    async with waypost.connect(scenario.server.native_address, cache_dir=None) as client:
+        own = await client.register(
+            "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
+        )
+        await until(
+            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        )
+
+        assert await scenario.urls("com.example/own") == [f"{replica.origin}/tools"]
+
+
+async def test_public_base_url_replaces_the_replica_addresses(scenario: Scene) -> None:
+    server = {"name": "com.example/clock", "description": "", "version": "1"}
+    meta = {"public_base_url": "https://example.com/clock/"}
+    for _ in range(2):
+        await scenario.add(body={"mcp": server, "a2a": AGENT, "meta": meta})
+
+    assert await scenario.urls() == ["https://example.com/clock/mcp"]
+    card = await scenario.get("/a2a/clock/.well-known/agent-card.json")
+    assert [each["url"] for each in card["supportedInterfaces"]] == [
+        "https://example.com/clock/rpc"
+    ]
+
+
+async def test_invalid_public_base_url_is_rejected(scenario: Scene) -> None:
+    hosts = ("", "u:p@a", "a?b", "a/#b", "a b", "a:0", "a:65536")
+    for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
+        meta = {"mcp": "/mcp", "public_base_url": url}
+        body: dict[str, object] = {"host": "127.0.0.1", "port": 1, "meta": meta}
+        response = await scenario.request(
+            "/api/v1/services/a/instances/1", 400, method="PUT", json=body
+        )
+        assert "public_base_url" in response.text
+
+
+async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
+    agent = {"name": "Old", "description": "", "version": "1", "url": "http://old/rpc"}
+    replica = await scenario.add("old", body={"a2a": agent})
+
+    card = await scenario.get("/a2a/old/.well-known/agent-card.json")
+    assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
+
+
+async def test_agent_with_only_grpc_is_not_listed(scenario: Scene) -> None:
+    interfaces = [{"url": "planner:50051", "protocolBinding": "GRPC"}]
+    await scenario.add("planner", body={"a2a": AGENT | {"supportedInterfaces": interfaces}})
+
+    await scenario.request("/a2a/planner/.well-known/agent-card.json", 404)
+
+
+async def test_large_server_json_is_listed_in_full(scenario: Scene) -> None:
+    options = [{"name": f"OPTION_{n}", "description": "An option. " * 40} for n in range(100)]
+    package = {"registryType": "npm", "identifier": "clock", "transport": {"type": "stdio"}}
+    packages = [package | {"environmentVariables": options}]
+    await scenario.add(packages=packages)
+
+    (entry,) = (await scenario.get("/v0.1/servers"))["servers"]
+    assert entry["server"]["packages"] == packages
+
+
+async def test_card_keeps_additional_fields_and_loses_nulls(scenario: Scene) -> None:
+    extra = {"repository": "https://example.com/a.git", "icons": {"small": "a"}, "packages": 1}
+    skill = {"id": "plan", "name": "Plan", "description": None, "tags": [], "examples": None}
+    await scenario.add("planner", body={"a2a": AGENT | extra | {"skills": [skill]}})
+
+    card = await scenario.get("/a2a/planner/.well-known/agent-card.json")
+    assert {name: card[name] for name in extra} == extra
+    assert card["skills"] == [{"id": "plan", "name": "Plan", "description": "Plan", "tags": []}]
+
+
+async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
+    replicas = [await scenario.add(), await scenario.add("planner", body={"a2a": AGENT})]
+
+    for path in (CLOCK, f"{CLOCK}/versions/1.0.0", "/a2a/planner", "/a2a/planner/message:send"):
+        for method in ("GET", "POST", "DELETE"):
+            response = await scenario.request(path, 404, method=method)
+            assert "does not forward calls" in response.json()["error"]["message"]
+    assert not any(replica.requests for replica in replicas)
+
+
+async def test_url_variable_without_a_default_is_left_to_the_client(scenario: Scene) -> None:
+    variables = {"host": {}, "api": {"default": "v1"}, "key": {"isSecret": True}}
+    variables["n"] = {"format": "integer"}
+    remote = {"type": "streamable-http", "url": "https://{host}/{api}/mcp?key={key}&n={n}"}
+    replica = await scenario.add(remotes=[remote | {"variables": variables}])
+
+    (listed,) = (await scenario.get("/v0.1/servers"))["servers"][0]["server"]["remotes"]
+
+    assert listed["url"] == replica.origin + "/v1/mcp?key={key}&n={n}"
+    assert listed["variables"] == {"key": {"isSecret": True}, "n": {}}

@@ -1,0 +1,94 @@
+"""Tests for the agents API of a secured registry."""
+
+import pytest
+
+from tests.unit.server.api.agents.scripted import CLOCK, Scene
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessRequest
+from waypost._server.catalog import permissions
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+
+GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
+TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
+SKY = {"authorization": f"Bearer {TOKENS['sky']}"}
+
+
+async def secure(scenario: Scene) -> None:
+    await scenario.add("clock")
+    await scenario.add("sky")
+    await scenario.remove(await scenario.add("clock", version="0.1"))
+    for name, grants in GRANTS.items():
+        await scenario.registry.identities.handle(
+            AccessRequest("allow", name, grants, sha256_of(TOKENS[name]))
+        )
+        PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
+    await scenario.registry.identities.handle(AccessRequest("enforce"))
+
+
+async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
+    await secure(scenario)
+    await scenario.request("/v0.1/servers", 401)
+    await scenario.request("/v0.1/servers", 204, method="OPTIONS")
+    await scenario.registry.identities.handle(
+        AccessRequest("allow", "anyone", Grants(resolve=("sky",)))
+    )
+    question = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
+
+    for headers in ({}, SKY):
+        scenario.client.headers.update(headers)
+        lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
+        responses = [
+            await scenario.request(each) for each in [*lists, "/v0/servers?include_deleted=true"]
+        ]
+        responses += [await scenario.post(each, question) for each in ("/search", "/explore")]
+        assert all("sky" in each.text and "clock" not in each.text for each in responses)
+        for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
+            await scenario.request(path, 404)
+        assert await scenario.urls("com.example/sky") == [f"{scenario.replicas[1].origin}/mcp"]
+        await scenario.request("/mcp/com.example/sky/server-card")
+
+
+async def test_server_name_requires_permission_to_register_its_service(
+    scenario: Scene,
+) -> None:
+    await secure(scenario)
+    path, address = "/api/v1/services/sky/instances/1", {"host": "127.0.0.1", "port": 1}
+    await scenario.request(path, 201, method="PUT", json=address, headers=SKY)
+
+    for name, status in (("com.example/clock", 403), ("com.example/sky", 200)):
+        body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
+        await scenario.request(path, status, method="PUT", json=body, headers=SKY)
+    for name, status in (("com.team/clock", 403), ("com.example.team/clock", 201)):
+        body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
+        await scenario.request(
+            path.replace("sky", "clock.team"), status, method="PUT", json=body, headers=SKY
+        )
+
+
+async def test_server_name_that_an_older_node_did_not_check_is_not_listed(
+    scenario: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secure(scenario)
+    scenario.client.headers.update(SKY)
+    with monkeypatch.context() as older_node:
+        # An older node cannot parse this version, so it ignores the description.
+        older_node.setattr(permissions, "text_of", lambda _instance, _protocol: "")
+        await scenario.add("sky", name="com.example/bank", version="${VERSION}")
+
+    assert await scenario.listed(search="bank") == []
+
+    grants = Grants(register=("sky", "bank"))
+    await scenario.registry.identities.handle(AccessRequest("allow", "sky", grants, replaces=True))
+    assert await scenario.listed(search="bank") == ["bank ${VERSION}"]
+
+
+async def test_second_service_cannot_take_over_a_listed_name(
+    scenario: Scene,
+) -> None:
+    first = await scenario.add("bank", name="com.bank/sky")
+    await secure(scenario)
+    scenario.client.headers.update(SKY)
+    await scenario.add("sky", name="com.bank/sky", version="9")
+
+    scenario.client.headers["authorization"] = f"Bearer {TOKENS['ann']}"
+    assert await scenario.urls("com.bank/sky") == [f"{first.origin}/mcp"]

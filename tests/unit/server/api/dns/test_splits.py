@@ -1,0 +1,83 @@
+"""Tests for the DNS answers of a service with a split."""
+
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+
+from tests.unit.server.api.dns.world import DnsApi, instance
+from waypost._protocol.routing import RoutingRule
+from waypost._server.api.dns import zone
+from waypost._server.catalog.rows import unpack
+
+NAME = "web.service.waypost"
+
+
+def serving(shares: dict[str, float], *counts: int) -> DnsApi:
+    """Serve ``counts[n]`` instances of version n + 1, at 10.VERSION.x.y and the port VERSION."""
+    api = DnsApi()
+    api.known.rules["web"] = RoutingRule(shares)
+    for version, count in enumerate(counts, 1):
+        for n in range(count):
+            host, tags = f"10.{version}.{n >> 8}.{n & 255}", (f"v{version}",)
+            api.known.put(
+                instance("web", host, host, port=version, version=str(version), tags=tags)
+            )
+    return api
+
+
+@pytest.mark.parametrize("counts", [(1, 50, 1), (50, 50, 1), (50, 1, 1), (2_500, 1, 2_500)])
+def test_srv_weights_give_the_split_also_in_steps_of_256(counts: tuple[int, ...]) -> None:
+    reply = serving({"1": 99, "2": 1}, *counts).query(NAME, "SRV", over_tcp=True)
+
+    sums = Counter[int]()
+    for record in reply.rr:
+        assert record.rdata.weight % 256 == 0
+        sums[record.rdata.port] += record.rdata.weight
+    assert not reply.header.tc
+    assert set(sums) == {1, 2}
+    assert 100 * sums[2] / sums.total() == pytest.approx(1, abs=0.25)
+
+
+def test_addresses_omit_versions_without_a_share_and_come_first_by_share() -> None:
+    api = serving({"1": 80, "2": 20}, 1, 3, 2)
+
+    firsts = Counter[str]()
+    for _ in range(300):
+        api.replies.forget()
+        versions = [str(record.rdata).split(".")[1] for record in api.query(NAME).rr]
+        assert sorted(versions) == ["1", "2", "2", "2"]
+        firsts[versions[0]] += 1
+
+    assert firsts["1"] == pytest.approx(240, abs=30)
+
+
+@pytest.mark.parametrize("kind", ["A", "SRV"])
+def test_split_is_ignored_if_no_matching_instance_has_a_share(kind: str) -> None:
+    api = serving({"1": 100}, 1, 2)
+    assert len(api.query(NAME, kind).rr) == 1
+    assert len(api.query(f"v2.{NAME}", kind).rr) == 2
+
+    api.known.put(instance("web", "10.1.0.0", version="1"), "critical")
+
+    assert len(api.query(NAME, kind).rr) == 2
+
+
+def test_large_service_decodes_only_the_records_of_its_answer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(zone, "SPLIT_RECORDS_MAX", 10)
+    monkeypatch.setattr(zone, "unpack", decode := Mock(wraps=unpack))
+
+    reply = serving({"1": 80, "2": 20}, 100, 1, 100).query(NAME, "SRV", over_tcp=True)
+
+    assert Counter(record.rdata.port for record in reply.rr) == {1: 8, 2: 1}
+    assert decode.call_count <= 20
+
+
+def test_small_share_fills_the_answer_if_the_large_one_is_unusable() -> None:
+    api = serving({"1": 99, "2": 1}, 1, 30)
+
+    api.known.put(instance("web", "10.1.0.0", version="1"), suspect=True)
+
+    assert [record.rdata.port for record in api.query(NAME, "SRV", over_tcp=True).rr] == [2] * 30

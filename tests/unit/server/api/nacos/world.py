@@ -1,0 +1,39 @@
+"""An in-process node with a controllable clock, and clients for its Nacos API."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+from tests.unit.server.api.mounted import Mounted
+from tests.unit.server.api.nacos.peer import Peer
+from waypost.model import Record
+
+
+class World:
+    server: Mounted
+
+    def __init__(self) -> None:
+        self.ahead_s = 0
+        self.peers: list[Peer] = []
+
+    def clock(self) -> int:
+        return time.monotonic_ns() + self.ahead_s * 10**9
+
+    async def connect(self, address: str = "", **options: Any) -> Peer:
+        address = address or self.server.server.addresses["nacos"]
+        self.peers.append(peer := await Peer.connect(address, **options))
+        return peer
+
+    def records(self, service: str) -> list[Record]:
+        return list(self.server.registry.unfiltered.catalog.records(service))
+
+    async def http(self, request: str, status: int = 200, **params: Any) -> Any:
+        method, path = request.split()
+        response = await self.server.request(f"/nacos{path}", status, method=method, params=params)
+        return response.json() if "json" in response.headers["content-type"] else response.text
+
+
+async def until(is_so: Callable[[], object]) -> None:
+    while not is_so():
+        await asyncio.sleep(0.005)

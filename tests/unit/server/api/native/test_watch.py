@@ -1,0 +1,332 @@
+"""A watch delivers a snapshot, followed by every change exactly once and in order."""
+
+from tests.unit.server.api.native.peer import Peer
+from tests.unit.server.api.native.world import World, opened, until
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register, SetHealth
+from waypost._server.catalog.history import History
+from waypost._server.registry.observers import BOOKMARK_NS
+from waypost.model import Change, Instance
+
+
+def change_summary(changes: wire.Changes) -> list[tuple[str, str]]:
+    return [(change.kind, change.record.instance.id) for change in changes.changes]
+
+
+async def watch(peer: Peer, service: str = "orders", since: int = 0) -> int:
+    return peer.request(wire.WATCH, wire.Watch(service, since))
+
+
+async def test_a_watch_begins_with_everything_drained_and_suspect_ones_too(world: World) -> None:
+    peer, provider = await world.connect(), await world.connect()
+    await provider.attach("s")
+    await provider.register("orders", "o-1", "s")
+    await peer.register("orders", "o-2", weight=0)
+    provider.abort()
+    await until(lambda: world.record("orders", "o-1").suspect)
+
+    snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, await watch(peer)))
+
+    assert {r.instance.id: r.suspect for r in snapshot.records} == {"o-1": True, "o-2": False}
+    assert snapshot.revision == world.node.revision
+
+
+async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
+    peer = await world.connect()
+    count = 2 * wire.RECORDS_PER_SNAPSHOT_MAX + 1
+    instances = [Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(count)]
+    for at in range(0, count, 1_000):
+        await peer.write(*map(Register, instances[at : at + 1_000]))
+
+    watching = await watch(peer)
+
+    parts = [wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching)) for _ in range(3)]
+    assert [(len(each.records), each.more) for each in parts] == [
+        (wire.RECORDS_PER_SNAPSHOT_MAX, True),
+        (wire.RECORDS_PER_SNAPSHOT_MAX, True),
+        (1, False),
+    ]
+    assert {r.instance.id for each in parts for r in each.records} == {i.id for i in instances}
+
+
+async def test_snapshot_of_large_instances_is_split_by_size(world: World) -> None:
+    peer, tags = await world.connect(), tuple(str(n) * 1_000 for n in range(30))
+    for number in range(25):
+        await peer.register("orders", f"o-{number}", tags=tags)
+
+    watching = await watch(peer, "")
+
+    parts = [wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching)) for _ in range(2)]
+    assert [(len(each.records), each.more) for each in parts] == [(21, True), (4, False)]
+
+
+async def test_changes_during_a_chunked_snapshot_are_sent_after_it(world: World) -> None:
+    peer = await world.connect()
+    for part in range(6):
+        ids = (f"o-{part}-{n}" for n in range(wire.RECORDS_PER_SNAPSHOT_MAX))
+        await peer.write(*(Register(Instance("orders", each, "10.0.0.1", 80)) for each in ids))
+
+    watching = await watch(peer)
+    peer.request(wire.WRITE, [Deregister("orders", "o-5-0")])
+
+    frames = [await peer.frame() for _ in range(8)]
+    kinds = [kind for kind, frame_id, _ in frames if frame_id == watching]
+    assert kinds == [wire.SNAPSHOT] * 6 + [wire.CHANGES]
+    assert wire.decode_snapshot(frames[6][2]).records[0].instance.id == "o-5-0"
+    assert change_summary(wire.decode_changes(frames[7][2])) == [("down", "o-5-0")]
+
+
+async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> None:
+    peer, other = await world.connect(), await world.connect()
+    watching = await watch(peer)
+    await peer.receive(wire.SNAPSHOT, watching)
+
+    await other.register("orders", "o-1")
+    await other.write(SetHealth("orders", "o-1", "critical", "no database"))
+    await other.register("invoices", "i-1")
+    await other.write(Deregister("orders", "o-1"))
+
+    received: list[Change] = []
+    for _ in range(3):
+        received += wire.decode_changes(await peer.receive(wire.CHANGES, watching)).changes
+    assert [(c.kind, c.revision) for c in received] == [("up", 1), ("changed", 2), ("down", 4)]
+    assert received[1].record.why == "no database"
+    assert received[2].record.why == "deregistered"
+
+
+async def test_the_changes_of_one_write_come_together(world: World) -> None:
+    peer, other = await world.connect(), await world.connect()
+    watching = await watch(peer)
+    await peer.receive(wire.SNAPSHOT, watching)
+
+    instances = [Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(100)]
+    await other.write(*map(Register, instances))
+
+    changes = wire.decode_changes(await peer.receive(wire.CHANGES, watching))
+    assert change_summary(changes) == [("up", f"o-{n}") for n in range(100)]
+
+
+async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) -> None:
+    peer = await world.connect()
+    await peer.register("orders", "o-1")
+    watching = await watch(peer, "")
+
+    snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching))
+    assert [r.instance.service for r in snapshot.records] == ["orders"]
+
+    frame_id = peer.request(wire.WRITE, [Register(Instance("invoices", "i-1", "10.0.0.1", 80))])
+    frames = [(await peer.frame())[:2] for _ in range(2)]
+    assert sorted(frames) == [(wire.OUTCOMES, frame_id), (wire.CHANGES, watching)]
+
+
+async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
+    peer = await world.connect()
+
+    assert (await peer.fault(await watch(peer, "No\nName"))).field == "service"
+    assert len(world.node.observers.watches) == 0
+
+
+async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None:
+    peer, other = await world.connect(), await world.connect()
+    watching = await watch(peer)
+
+    assert wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching)).records == []
+    await other.register("orders", "o-1")
+    changes = wire.decode_changes(await peer.receive(wire.CHANGES, watching))
+    assert change_summary(changes) == [("up", "o-1")]
+
+
+async def test_a_watch_resumes_after_the_revision_that_it_names(world: World) -> None:
+    peer = await world.connect()
+    for n in range(5):
+        await peer.register("orders", f"o-{n}")
+
+    changes = wire.decode_changes(await peer.receive(wire.CHANGES, await watch(peer, since=3)))
+
+    assert change_summary(changes) == [("up", "o-3"), ("up", "o-4")]
+    assert changes.revision == 5
+
+
+async def test_a_resumed_watch_is_told_the_latest_of_each_instance_only(world: World) -> None:
+    peer = await world.connect()
+    for n in range(5):
+        await peer.register("orders", "o-1", version=str(n))
+    await peer.register("orders", "o-2")
+    await peer.write(Deregister("orders", "o-2"))
+
+    changes = wire.decode_changes(await peer.receive(wire.CHANGES, await watch(peer, since=1)))
+
+    assert change_summary(changes) == [("changed", "o-1"), ("down", "o-2")]
+    assert changes.changes[0].record.instance.version == "4"
+
+
+async def test_a_resumed_watch_that_missed_nothing_is_told_so(world: World) -> None:
+    peer = await world.connect()
+    await peer.register("orders", "o-1")
+    await peer.register("invoices", "i-1")
+
+    body = await peer.receive(wire.BOOKMARK, await watch(peer, since=1))
+
+    assert wire.decode_number(body) == 2
+
+
+async def test_a_watch_from_before_the_history_begins_with_a_snapshot_again() -> None:
+    async with opened(History(changes_max=3)) as world:
+        peer = await world.connect()
+        for n in range(10):
+            await peer.register("orders", f"o-{n}")
+
+        watching = await watch(peer, since=5)
+
+        snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching))
+        assert len(snapshot.records) == 10
+        assert (await peer.receive(wire.CHANGES, await watch(peer, since=7))) != b""
+
+
+async def test_a_watch_from_a_revision_to_come_begins_with_a_snapshot(world: World) -> None:
+    peer = await world.connect()
+    await peer.register("orders", "o-1")
+
+    snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, await watch(peer, since=99)))
+
+    assert (snapshot.revision, len(snapshot.records)) == (1, 1)
+
+
+async def test_the_id_of_an_open_watch_cannot_be_watched_with(world: World) -> None:
+    peer = await world.connect()
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await peer.receive(wire.SNAPSHOT, 7)
+
+    peer.send_frame(wire.WATCH, 7, wire.Watch("invoices"))
+
+    assert (await peer.fault(7)).field == "id"
+    assert len(world.node.observers.watches) == 1
+
+
+async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: World) -> None:
+    peer = await world.connect()
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await peer.receive(wire.SNAPSHOT, 7)
+
+    peer.send_frame(wire.UNWATCH, 7)
+    peer.send_frame(wire.UNWATCH, 7)
+
+    assert await peer.fence() == []
+    await peer.register("orders", "o-1")
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await peer.receive(wire.SNAPSHOT, 7)
+
+
+async def test_an_idle_watch_is_told_how_far_it_is_up_to_date(world: World) -> None:
+    peer, other = await world.connect(), await world.connect()
+    watching = await watch(peer)
+    await peer.receive(wire.SNAPSHOT, watching)
+    await other.register("invoices", "i-1")
+
+    await world.advance(BOOKMARK_NS / 1e9)
+
+    assert wire.decode_number(await peer.receive(wire.BOOKMARK, watching)) == 1
+
+
+async def test_one_connection_has_many_watches_each_with_its_own_events(world: World) -> None:
+    peer, other = await world.connect(), await world.connect()
+    for n in range(1_000):
+        peer.send_frame(wire.WATCH, 10_000 + n, wire.Watch(f"service-{n}"))
+    for n in range(1_000):
+        await peer.receive(wire.SNAPSHOT, 10_000 + n)
+
+    await other.write(
+        *(Register(Instance(f"service-{n}", "i", "10.0.0.1", 80)) for n in range(0, 1_000, 7))
+    )
+
+    for n in range(0, 1_000, 7):
+        changes = wire.decode_changes(await peer.receive(wire.CHANGES, 10_000 + n))
+        assert [c.record.instance.service for c in changes.changes] == [f"service-{n}"]
+
+
+async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> None:
+    peer = await world.connect()
+    for n in range(wire.WATCHES_PER_CONNECTION_MAX + 1):
+        peer.send_frame(wire.WATCH, 1_000 + n, wire.Watch("orders"))
+    for n in range(wire.WATCHES_PER_CONNECTION_MAX):
+        await peer.receive(wire.SNAPSHOT, 1_000 + n)
+
+    fault = await peer.fault(1_000 + wire.WATCHES_PER_CONNECTION_MAX)
+
+    assert fault.code == "overloaded"
+    assert "Use a single watch for all services" in fault.message
+
+
+# The drain barrier
+
+
+async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) -> None:
+    peer, first, second = [await world.connect() for _ in range(3)]
+    await peer.register("orders", "o-1")
+    for watcher, service in ((first, "orders"), (second, "")):
+        watcher.send_frame(wire.WATCH, 7, wire.Watch(service))
+        await watcher.receive(wire.SNAPSHOT, 7)
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    for watcher in (first, second):
+        assert await peer.fence() == []  # not yet
+        changes = wire.decode_changes(await watcher.receive(wire.CHANGES, 7))
+        assert changes.changes[0].record.health == "draining"
+        watcher.send_frame(wire.SEEN, 7, changes.revision)
+        await watcher.fence()
+
+    drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
+    assert drained == wire.Drained(2, 2, 0)
+    assert (await peer.resolve("orders")).records == []
+
+
+async def test_a_drain_tells_how_many_have_not_confirmed_by_its_deadline(world: World) -> None:
+    peer, watcher = await world.connect(), await world.connect()
+    await peer.register("orders", "o-1")
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    watcher.send_frame(wire.WATCH, 8, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
+    await watcher.receive(wire.SNAPSHOT, 8)
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 50))
+    await watcher.receive(wire.CHANGES, 7)
+    watcher.send_frame(wire.SEEN, 7, 2)
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 2, 1)
+    assert world.record("orders", "o-1").health == "draining"
+
+
+async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> None:
+    peer = await world.connect()
+    await peer.register("orders", "o-1")
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 0, 0)
+
+
+async def test_confirming_an_unsent_revision_does_not_complete_a_drain(world: World) -> None:
+    peer, watcher = await world.connect(), await world.connect()
+    await peer.register("orders", "o-1")
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
+    watcher.send_frame(wire.SEEN, 7, 1_000_000)
+    watcher.send_frame(wire.SEEN, 99, 1)
+    await watcher.fence()
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 20))
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+
+
+async def test_a_watcher_that_breaks_holds_up_no_drain(world: World) -> None:
+    peer, watcher = await world.connect(), await world.connect()
+    await peer.register("orders", "o-1")
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    await peer.fence()
+    watcher.abort()
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 1, 0)

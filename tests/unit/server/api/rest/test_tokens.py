@@ -1,0 +1,189 @@
+"""Tests for HTTP authentication, and for closing streams when access is revoked."""
+
+import asyncio
+from base64 import b64encode
+
+import httpx2
+import pytest
+
+from tests.unit.server.api.mounted import Mounted
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessRequest
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost.model import Instance
+
+TOKEN = token_of(bytes(32))
+ORDERS = token_of(b"o" * 32)
+PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"]
+
+
+def basic(token: str) -> dict[str, str]:
+    return {"Authorization": "Basic " + b64encode(f"ann:{token}".encode()).decode()}
+
+
+async def enforce(server: Mounted) -> None:
+    handle = server.registry.identities.handle
+    await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
+    PRINCIPAL.set(principal_of(server.server.node, TOKEN))
+    grants = Grants(register=("orders",), resolve=("*",))
+    await handle(AccessRequest("allow", "orders", grants, sha256_of(ORDERS)))
+    await handle(AccessRequest("enforce"))
+
+
+async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    await server.request(PATHS[0])
+    await enforce(server)
+
+    for path in PATHS:
+        status = 403 if path.startswith("/v1/") else 401
+        for method in ("GET", "PUT"):
+            await server.request(path, status, method=method)
+            await server.request(path, status, method=method, headers={"X-Consul-Token": "unknown"})
+            await server.request(path, status, method=method, headers={"Authorization": "Basic %"})
+    await server.request("/v1/catalog/services", headers=basic(ORDERS))
+    await server.request("/v1/kv/a", 403, headers=basic(ORDERS))
+    await server.request("/healthz")
+    await server.request("/readyz")
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"X-Consul-Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, basic(TOKEN)],
+    ids=["consul", "bearer", "basic"],
+)
+async def test_an_admin_reads_and_writes_over_http(
+    server: Mounted, headers: dict[str, str]
+) -> None:
+    await enforce(server)
+
+    await server.request("/v1/kv/a", method="PUT", headers=headers, content=b"b")
+    step = {"KV": {"Verb": "set", "Key": "b", "Value": "Yg=="}}
+    await server.request("/v1/txn", method="PUT", headers=headers, json=[step])
+    service = {"Name": "orders", "Port": 80, "Check": {"TTL": "9s"}}
+    register = "/v1/agent/service/register"
+    await server.request(register, method="PUT", headers=headers, json=service)
+
+    assert (await server.request("/v1/kv/a?raw", headers=headers)).text == "b"
+    assert "orders" in (await server.request("/v1/catalog/services", headers=headers)).json()
+
+
+async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
+    await enforce(server)
+
+    refused = await server.request(f"/v1/catalog/services?token={TOKEN}", 403)
+
+    assert "in the URL" in refused.text
+    assert TOKEN not in refused.text
+
+
+async def test_anonymous_grants_depend_on_client_address(
+    server: Mounted,
+) -> None:
+    await server.register("orders", "o-1")
+    await server.register("pay", "p-1")
+    await enforce(server)
+    handle = server.registry.identities.handle
+    await handle(AccessRequest("allow", "anyone", Grants(resolve=("orders",))))
+    assert set((await server.request("/v1/catalog/services")).json()) == {"consul", "orders"}
+
+    await handle(AccessRequest("allow", "local", Grants(resolve=("pay",))))
+
+    by_proxy = {"x-forwarded-for": "127.0.0.1"}
+    assert set((await server.request("/v1/catalog/services")).json()) == {"consul", "pay"}
+    assert set((await server.request("/v1/catalog/services", headers=by_proxy)).json()) == {
+        "consul",
+        "orders",
+    }
+    await server.request("/v1/health/service/orders", 403)
+
+
+async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    await enforce(server)
+    headers = basic(ORDERS)
+    index = (await server.request("/v1/health/service/orders", headers=headers)).headers
+    path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
+    waiting = asyncio.create_task(server.client.get(path, headers=headers))
+    watches = server.server.node.observers.watches
+    while not len(watches):
+        await asyncio.sleep(0.001)
+
+    rotated = sha256_of(token_of(b"n" * 32))
+    await server.registry.identities.handle(
+        AccessRequest("rotate", "orders", sha256=rotated, ms=60_000)
+    )
+    assert len(watches)
+    await server.registry.identities.handle(AccessRequest("revoke", "orders"))
+
+    with pytest.raises(httpx2.RemoteProtocolError):
+        await asyncio.wait_for(waiting, 10)
+
+
+async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    async with server.client.stream("GET", "/api/v1/watch") as stream:
+        lines = stream.aiter_lines()
+        await anext(lines)
+
+        await enforce(server)
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
+            async with asyncio.timeout(10):
+                while True:
+                    await anext(lines)
+
+
+async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -> None:
+    await enforce(server)
+    handle = server.registry.identities.handle
+    bob = token_of(b"b" * 32)
+    await handle(AccessRequest("allow", "bob", Grants(admin=True), sha256_of(bob)))
+    async with server.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
+        lines = stream.aiter_lines()
+        await anext(lines)
+        await handle(AccessRequest("revoke", "orders"))
+        await server.registry.register(Instance("pay", "p-1", "10.0.0.1", 80), ttl_ms=0)
+        while "pay" not in await anext(lines):
+            pass
+
+        await handle(AccessRequest("revoke", "bob"))
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
+            async with asyncio.timeout(10):
+                while True:
+                    await anext(lines)
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_connection_does_not_keep_a_principal_for_another_or_a_revoked_token(
+    server: Mounted, method: str
+) -> None:
+    await server.register("orders", "o-1")
+    await enforce(server)
+    path, handle = "/api/v1/services/orders", server.registry.identities.handle
+
+    for headers, status in [(basic(ORDERS), 200), ({}, 401), (basic("other"), 401)] * 2:
+        await server.request(path, status, method=method, headers=headers)
+    await server.request(path, method=method, headers=basic(ORDERS))
+    await handle(AccessRequest("revoke", "orders"))
+
+    await server.request(path, 401, method=method, headers=basic(ORDERS))
+
+
+async def test_stream_sends_nothing_after_the_revocation(server: Mounted) -> None:
+    await enforce(server)
+    instance = {"host": "127.0.0.1", "port": 9, "ttl": 600}
+    path = "/api/v1/services/orders/instances/o-1"
+    await server.request(path, 201, method="PUT", headers=basic(ORDERS), json=instance)
+    async with server.client.stream("GET", "/api/v1/watch", headers=basic(ORDERS)) as stream:
+        lines = stream.aiter_lines()
+        while "o-1" not in await anext(lines):
+            pass
+
+        # The revocation also deregisters the instance.
+        await server.registry.identities.handle(AccessRequest("revoke", "orders"))
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError)):
+            async for line in lines:
+                assert "o-1" not in line

@@ -1,0 +1,102 @@
+"""The cost of a request does not grow with the registry, and large responses block no client.
+
+The tests count function calls instead of time, so the results are the same on every machine.
+"""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, ApiClients, Operations, contents
+from tests.unit.server.api.mounted import Mounted, mounted
+from waypost._server.api.consul import unsupported
+from waypost._server.api.consul.app import ConsulApi
+from waypost._server.api.eureka.app import EurekaApi
+from waypost._server.api.rest.app import RestApi
+from waypost._server.runtime import scheduler
+
+FEW, MANY = 100, 6_400
+
+
+@pytest.fixture
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+    """Use asyncio's loop, because the profiler cannot see the iterations of uvloop."""
+    return asyncio.new_event_loop
+
+
+async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
+    """How many functions the node calls for a request: in all, and in its longest turn."""
+    turns = [0]
+
+    def called(frame: Any, event: str, arg: Any) -> None:
+        if event == "call" and frame.f_code.co_name == "_run_once":
+            turns.append(0)
+        turns[-1] += event in ("call", "c_call")
+
+    sys.setprofile(called)
+    try:
+        await asyncio.to_thread(operation)
+    finally:
+        sys.setprofile(None)
+    return sum(turns), max(turns)
+
+
+async def costs(
+    count: int, operations: Callable[[ApiClients], Operations], rounds: int
+) -> dict[str, tuple[int, int]]:
+    """The least that each request costs: the first builds indexes, and timers fall into some."""
+    async with mounted(dns_port=0) as server:
+        await server.registry.write(list(contents(count)))
+        node = server.server
+        clients = ApiClients(node.native_address, node.http_address, node.addresses["dns"])
+        await asyncio.to_thread(clients.__enter__)
+        found: dict[str, list[tuple[int, int]]] = {}
+        for _ in range(rounds):
+            for name, operation in operations(clients):
+                found.setdefault(name, []).append(await calls_of(operation))
+        clients.__exit__()
+        return {name: min(each) for name, each in found.items()}
+
+
+async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
+    few, many = [await costs(count, ApiClients.short, 4) for count in (FEW, MANY)]
+
+    assert {
+        name: (few[name], many[name]) for name in few if many[name][0] > few[name][0] + 600
+    } == {}
+
+
+async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(scheduler, "TIME_SLICE_S", 0.0005)
+
+    found = await costs(2_500, ApiClients.long, 1)
+
+    assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
+
+
+async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
+    lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
+    lines.append("POST /api/v1/session")  # It needs a secured registry, and reads one identity.
+    lines += ["POST /v1/acl/login", "POST /v1/acl/logout", "GET /v1/acl/token/self"]  # So do these.
+    request = [line.partition("?")[0].split() for line in lines]
+    registry = server.registry
+    apis = {
+        "": RestApi(registry, registry.unfiltered),
+        "/v1/": ConsulApi(registry, registry.unfiltered, ""),
+        "/eureka/": EurekaApi(registry, registry.unfiltered),
+    }
+
+    for prefix, api in apis.items():
+        found = [(method, api.router.find(path.removeprefix(prefix))) for method, path in request]
+        measured = {(method, each[0].path) for method, each in found if each}
+        assert measured >= {
+            (method, path)
+            for path, resource in api.router.resources.items()
+            for method, route in resource.methods.items()
+            if method != "HEAD" and route.handler.__module__ != unsupported.__name__
+        }

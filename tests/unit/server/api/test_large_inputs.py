@@ -1,0 +1,139 @@
+"""An input that is too large for one step of the event loop is rejected early or split."""
+
+import json
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.system.security.secured import connected
+from tests.unit.server.api.consul.test_blocking_queries import until
+from tests.unit.server.api.mounted import Mounted
+from tests.unit.server.api.nacos.peer import Peer as NacosPeer
+from tests.unit.server.api.nacos.peer import framed, payload
+from waypost._protocol import field_limits, wire
+from waypost._protocol.commands import PutCheck, PutKey, Register, RegisterChecked
+from waypost._protocol.health_checks import Check
+from waypost._server.api.nacos.connected_client import ConnectedClient
+from waypost._server.features import keys
+from waypost.errors import Invalid
+from waypost.model import Instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, EUREKA_BODY_BYTES_MAX, JSON_VALUES_MAX
+
+CHECK = Check("c", kind="manual")
+TEXTS = st.text('a,[{"\\', max_size=6)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        PutCheck("web", "a", "", CHECK),
+        RegisterChecked(Register(Instance("web", "a", "127.0.0.1", 80)), (CHECK,)),
+    ],
+)
+async def test_checks_count_toward_the_limit_of_a_write(server: Mounted, command: Any) -> None:
+    async with connected(server.server, "") as peer:
+        peer.request(wire.WRITE, [command] * (COMMANDS_PER_WRITE_MAX // 2 + 1))
+        kind, _, body = await peer.frame()
+
+    assert kind == wire.FAULT
+    assert wire.decode_fault(body).field == "commands"
+
+
+async def test_large_rest_batch_is_applied_in_order_in_several_entries(server: Mounted) -> None:
+    item = {"op": "register", "service": "web", "id": "a", "host": "127.0.0.1", "ttl": 0}
+    items = [item | {"port": port} for port in range(1, 301)]
+
+    response = await server.request("/api/v1/batch", method="POST", json={"items": items})
+
+    revisions = [result["revision"] for result in response.json()["results"]]
+    assert revisions == sorted(revisions)
+    assert revisions[0] < revisions[-1]
+    assert [each.instance.port for each in server.server.node.catalog.records("web")] == [300]
+
+
+async def test_checks_are_counted_before_they_are_converted(server: Mounted) -> None:
+    body = {"host": "127.0.0.1", "port": 1, "checks": [{"id": "", "kind": "manual"}] * 65}
+
+    response = await server.request("/api/v1/services/w/instances/a", 400, method="PUT", json=body)
+
+    assert response.json()["field"] == "checks"
+
+
+@pytest.mark.parametrize("path", ["/api/v1/services/web/instances/a", "/v1/agent/service/register"])
+async def test_http_body_with_too_many_values_is_rejected(server: Mounted, path: str) -> None:
+    response = await server.request(path, 400, method="PUT", json={"x": [0] * JSON_VALUES_MAX})
+
+    assert "JSON values. Shorten 'x'" in response.text
+
+
+async def test_nacos_message_with_too_many_values_is_rejected(server: Mounted) -> None:
+    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    try:
+        await peer.request("HealthCheckRequest", 400, x=[0] * JSON_VALUES_MAX)
+    finally:
+        peer.transport.abort()
+
+
+@given(st.dictionaries(TEXTS, TEXTS, max_size=5))
+def test_punctuation_in_json_strings_is_not_counted(pairs: dict[str, str]) -> None:
+    body = json.dumps([pairs, "," * JSON_VALUES_MAX]).encode()
+    room = JSON_VALUES_MAX - 2 - max(1, len(pairs))
+
+    field_limits.validate_json_size(body[:-1] + b",0" * room + b"]")
+    with pytest.raises(Invalid):
+        field_limits.validate_json_size(body[:-1] + b",0" * (room + 1) + b"]")
+
+
+async def test_large_eureka_registration_is_rejected(server: Mounted) -> None:
+    body = b"<instance/>".ljust(EUREKA_BODY_BYTES_MAX + 1)
+
+    await server.request("/eureka/apps/WEB", 413, method="POST", content=body)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        [str(number) for number in range(200)],
+        ["a" * length for length in range(200)],
+        [chr(0x100 + number) for number in range(200)],
+    ],
+    ids=["numbers", "nested", "flat"],
+)
+@pytest.mark.parametrize("limit", [7, 150])
+async def test_large_tree_is_deleted_in_bounded_writes(
+    server: Mounted, monkeypatch: pytest.MonkeyPatch, names: list[str], limit: int
+) -> None:
+    monkeypatch.setattr(keys, "TREE_KEYS_MAX", limit)
+    node, others = server.server.node, ["s", "t", "t0"]
+    await server.registry.write([PutKey(key, b"") for key in (*others, *(f"t/{n}" for n in names))])
+    counts = [len(node.catalog.keys)]
+    stop = node.observers.key_waits.on_prefix("t/", lambda: counts.append(len(node.catalog.keys)))
+
+    await server.request("/v1/kv/t/?recurse", method="DELETE")
+
+    stop()
+    assert [pair.key for pair in node.catalog.keys.under("")] == others
+    assert max(before - after for before, after in pairwise(counts)) <= limit
+
+
+async def test_nacos_backlog_is_handled_in_steps(
+    server: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    ack, count = framed(payload("ErrorResponse", {"requestId": "x" * 1_000})), 200
+    await peer.request("HealthCheckRequest")
+    held: list[int] = []
+    monkeypatch.setattr(ConnectedClient, "hold_unread", lambda _, size: held.append(size))
+    with monkeypatch.context() as slow:
+        slow.setattr(ConnectedClient, "is_slow", lambda _: True)
+        peer.send(peer.stream, ack * count)
+        await until(lambda: held[-1:] == [len(ack) * count])
+
+    await peer.request("HealthCheckRequest")
+
+    peer.transport.abort()
+    assert held[-1] == 0
+    assert max(before - after for before, after in pairwise(held)) < len(ack) * count / 4

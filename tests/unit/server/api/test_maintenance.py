@@ -1,0 +1,150 @@
+"""Tests that an operator's maintenance is one state in all APIs, and that a provider's is not."""
+
+import pytest
+
+from tests.unit.server.api.mounted import Mounted
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessRequest
+from waypost._server.catalog.overrides import RETAINED_MS
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost.model import Instance
+
+REST = "/api/v1/services/orders/instances/o-1"
+CONSUL = "/v1/agent/service/maintenance/o-1?node=machine&enable="
+EUREKA = "/eureka/apps/ORDERS/o-1"
+BEGIN = {
+    "rest": f"PUT {REST}/maintenance",
+    "consul": f"PUT {CONSUL}true",
+    "eureka": f"PUT {EUREKA}/status?value=OUT_OF_SERVICE",
+    "eureka-down": f"PUT {EUREKA}/status?value=DOWN",
+}
+END = {
+    "rest": f"DELETE {REST}/maintenance",
+    "consul": f"PUT {CONSUL}false",
+    "eureka": f"DELETE {EUREKA}/status",
+    "eureka-up": f"PUT {EUREKA}/status?value=UP",
+}
+GRANTS = {
+    "admin": Grants(admin=True),
+    "provider": Grants(register=("orders",)),
+    "shared": Grants(register=("orders",), operate=("orders",)),
+    "ops": Grants(operate=("orders",)),
+}
+TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
+
+
+async def send(server: Mounted, line: str, identity: str = "") -> None:
+    method, path = line.split()
+    headers = {"authorization": f"Bearer {TOKENS[identity]}"} if identity else {}
+    await server.request(path, method=method, headers=headers)
+
+
+async def restart(server: Mounted, host: str = "127.1.0.1", node: str = "machine") -> str:
+    """Remove the instance if it exists, register it again, and return its health."""
+    if server.server.node.catalog.service("orders"):
+        await server.registry.deregister("orders", "o-1")
+    await server.registry.register(Instance("orders", "o-1", host, 80, node=node), ttl_ms=0)
+    return health(server)
+
+
+def health(server: Mounted) -> str:
+    return server.server.node.catalog.services.record(("orders", "o-1")).health
+
+
+async def secure(server: Mounted, registrant: str) -> None:
+    """Enforce authentication, and make the test's own writes as ``registrant``."""
+    handle, node = server.registry.identities.handle, server.server.node
+    for name, grants in GRANTS.items():
+        await handle(AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
+        PRINCIPAL.set(principal_of(node, TOKENS["admin"]))
+    await handle(AccessRequest("enforce"))
+    PRINCIPAL.set(principal_of(node, TOKENS[registrant]))
+
+
+@pytest.mark.parametrize("begin", BEGIN)
+async def test_maintenance_outlives_a_restart_and_ends_through_any_api(
+    server: Mounted, begin: str
+) -> None:
+    await restart(server)
+    for end in END.values():
+        await send(server, BEGIN[begin])
+        assert await restart(server) == "draining"
+        await server.request("/v1/agent/health/service/id/o-1?node=machine", 503)
+        shown = (await server.request(EUREKA, headers={"accept": "application/json"})).json()
+        status = "DOWN" if begin == "eureka-down" else "OUT_OF_SERVICE"
+        assert shown["instance"]["status"] == shown["instance"]["overriddenstatus"] == status
+        await send(server, end)
+        assert health(server) == await restart(server) == "passing"
+
+
+async def test_consul_shows_the_reason_and_keeps_the_providers_health(server: Mounted) -> None:
+    await restart(server)
+    await server.registry.set_health("orders", "o-1", "critical", "ill")
+    await send(server, f"PUT {CONSUL}true&reason=disk")
+    checks = (await server.request("/v1/agent/checks?node=machine")).json()
+    assert checks["_service_maintenance:o-1"]["Notes"] == "disk"
+    await send(server, END["consul"])
+    assert health(server) == "critical"
+
+
+@pytest.mark.parametrize(
+    ("line", "host"),
+    [
+        (f"{BEGIN['eureka']}&lastDirtyTimestamp=1", "127.1.0.1"),
+        (BEGIN["eureka"], "127.0.0.1"),
+        (BEGIN["consul"], "127.0.0.1"),
+        ("PUT /v1/agent/service/maintenance/o-1?enable=true", "127.1.0.1"),
+        (f"POST {REST}/drain", "127.1.0.1"),
+    ],
+)
+async def test_providers_own_request_ends_with_its_registration(
+    server: Mounted, line: str, host: str
+) -> None:
+    node = "machine" if "node=" in line else server.server.node.name
+    await restart(server, host, node)
+    await send(server, line)
+    assert health(server) != "passing"
+    assert await restart(server, host, node) == "passing"
+
+
+@pytest.mark.parametrize(
+    ("registrant", "sender", "host", "after_restart"),
+    [
+        ("provider", "provider", "127.1.0.1", "passing"),
+        ("provider", "ops", "127.0.0.1", "draining"),
+        ("shared", "shared", "127.0.0.1", "passing"),
+        ("shared", "shared", "127.1.0.1", "draining"),
+    ],
+)
+async def test_token_identifies_the_sender(
+    server: Mounted, registrant: str, sender: str, host: str, after_restart: str
+) -> None:
+    await secure(server, registrant)
+    for api in ("consul", "eureka"):
+        await restart(server, host)
+        await send(server, BEGIN[api], sender)
+        assert health(server) != "passing"
+        assert await restart(server, host) == after_restart
+        await send(server, END[api], "provider")
+        assert health(server) == after_restart
+        await send(server, END[api], "ops")
+        assert health(server) == "passing"
+
+
+async def test_undrain_and_health_report_do_not_end_maintenance(server: Mounted) -> None:
+    await restart(server)
+    await send(server, BEGIN["rest"])
+    await server.request(f"{REST}/health", method="POST", json={"health": "passing"})
+    await server.request(f"{REST}/undrain", 409, method="POST")
+    assert health(server) == "draining"
+
+
+async def test_override_without_instance_is_listed_until_it_expires(server: Mounted) -> None:
+    await restart(server)
+    await send(server, BEGIN["rest"])
+    await server.registry.deregister("orders", "o-1")
+    (listed,) = (await server.request("/api/v1/overrides")).json()["overrides"]
+    assert (listed["id"], listed["enabled"]) == ("o-1", False)
+    assert 0 < listed["expires_in_ms"] <= RETAINED_MS
+    server.server.node.catalog.overrides.gone["orders", "o-1"] -= RETAINED_MS
+    assert (await server.request("/api/v1/overrides")).json()["overrides"] == []

@@ -1,0 +1,235 @@
+"""Tests for splits over HTTP and the native protocol, with their grants and their history."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import waypost
+from tests.unit.server.api.mounted import Mounted
+from tests.unit.server.api.native.peer import Peer, refusal
+from waypost._protocol import wire
+from waypost._protocol.commands import SetRouting
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.versions import V2
+from waypost._server.features.traffic import routing
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost.errors import Invalid, Rejected
+
+SPLIT = "/api/v1/splits/orders"
+ROLLOUT = "/api/v1/rollouts/orders"
+SHARES = {"1": 95.0, "2": 5.0}
+GRANTS = {
+    "admin": Grants(admin=True),
+    "provider": Grants(register=("orders",)),
+    "ops": Grants(operate=("orders",)),
+}
+TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
+
+
+def rolling(**progress: Any) -> RoutingRule:
+    return RoutingRule(SHARES, rollout=Rollout("2", {"1": 100}, (5, 100), 1_000, **progress))
+
+
+def bearer(name: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {TOKENS[name]}"}
+
+
+async def enforce(server: Mounted) -> None:
+    handle = server.registry.identities.handle
+    for name, grants in GRANTS.items():
+        await handle(wire.AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
+        PRINCIPAL.set(principal_of(server.server.node, TOKENS["admin"]))
+    await handle(wire.AccessRequest("enforce"))
+    PRINCIPAL.set(None)
+
+
+async def greeted(server: Mounted) -> Peer:
+    host, port = server.server.native_address.rsplit(":", 1)
+    peer = await Peer.connect((host, int(port)), 0)
+    await peer.hello()
+    return peer
+
+
+async def test_split_is_set_read_listed_and_removed(server: Mounted) -> None:
+    body = {"shares": SHARES, "allows_pinning": True}
+    done = (await server.request(SPLIT, method="PUT", json=body)).json()
+
+    split = {"service": "orders", **body, "rollout": None, "revision": done["revision"]}
+    assert (await server.request(SPLIT)).json() == split
+    assert (await server.request("/api/v1/splits")).json() == {"splits": [split], "has_more": False}
+    await server.request(SPLIT, method="DELETE")
+    assert (await server.request(SPLIT)).json()["shares"] == {}
+
+
+async def test_long_list_is_marked_as_incomplete(
+    server: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 150)
+    for name in "ba":
+        await server.registry.routing.set_split(name, SHARES)
+
+    listed = await server.registry.routing.listed()
+
+    assert ([each.service for each in listed.splits], listed.has_more) == (["a"], True)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        RoutingRule({}),
+        RoutingRule({"1": 99.9}),
+        RoutingRule({"1": float("inf"), "2": float("-inf")}),
+        RoutingRule({"1" * 254: 100}),
+        RoutingRule({"1\n": 100}),
+        RoutingRule({str(n): 2.5 for n in range(40)}),
+        RoutingRule({"1": "100"}),  # type: ignore[dict-item]
+        rolling(step=2),
+        rolling(why="x" * 513),
+        rolling(since_ms=2**63),
+        rolling(overruled=("ann",) * 33),
+        RoutingRule(SHARES, rollout=Rollout("2", {"1": 50}, (100,), 0)),
+        RoutingRule(SHARES, rollout=Rollout("2", {"1": 100}, (float("nan"),), 0)),
+    ],
+)
+def test_malformed_rule_is_invalid(rule: RoutingRule) -> None:
+    with pytest.raises(Invalid):
+        routing.validate_rule(rule)
+
+
+def test_thirds_are_valid_and_become_floats() -> None:
+    routing.validate_rule(RoutingRule(dict.fromkeys("abc", 33.33)))
+    assert type(routing.validate_rule(RoutingRule({"1": 100})).shares["1"]) is float
+
+
+async def test_operator_and_node_appear_in_the_history_of_a_secured_registry(
+    server: Mounted,
+) -> None:
+    await enforce(server)
+    body = {"shares": {"1": 100}}
+    await server.request(SPLIT, 403, method="PUT", json=body, headers=bearer("provider"))
+    await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))
+    await server.registry.routing.write("orders", rolling(state="rolled_back", why="20% errors"))
+
+    node, ops = (await server.request("/api/v1/history", headers=bearer("ops"))).json()["splits"]
+    hidden = (await server.request("/api/v1/history", headers=bearer("provider"))).json()["splits"]
+
+    assert (ops["by"], ops["protocol"], ops["split"]["shares"]) == ("ops", "http", {"1": 100})
+    assert (node["by"], node["protocol"]) == ("", "")
+    assert node["why"] == "rollout of 2, rolled back at step 1 of 2: 20% errors"
+    assert [(each["by"], each["address"]) for each in hidden] == [("", "")] * 2
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3, 20])
+async def test_history_pages_contain_every_change_once(server: Mounted, limit: int) -> None:
+    kinds = "ssiisisssiiis"
+    for number, kind in enumerate(kinds):
+        await server.registry.routing.set_split("other", SHARES)
+        if kind == "s":
+            await server.registry.routing.set_split("orders", SHARES)
+        else:
+            await server.register("orders", f"o-{number}")
+
+    seen, query = "", {"service": "orders", "limit": limit, "before": 0}
+    while True:
+        page = (await server.request("/api/v1/history", params=query)).json()
+        items = sorted(page["changes"] + page["splits"], key=lambda item: item["revision"])
+        assert len(items) <= limit
+        seen = "".join("s" if "split" in item else "i" for item in items) + seen
+        if not page["before"]:
+            break
+        query["before"] = page["before"]
+
+    assert seen == kinds
+    of_one = await server.request("/api/v1/history?service=orders&id=o-2")
+    assert of_one.json()["splits"] == []
+
+
+async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
+    await server.registry.routing.set_split("orders", SHARES)
+    old, new = await greeted(server), await greeted(server)
+    old.request(wire.WATCH, wire.Watch("orders"))
+    new.request(wire.WATCH, wire.Watch("orders", rule=True))
+    kinds = [[frame[0] for frame in await peer.fence()] for peer in (old, new)]
+    assert kinds == [[wire.SNAPSHOT], [wire.RULE, wire.SNAPSHOT]]
+
+    await server.register("orders", "o-1")
+    assert [(await peer.frame())[0] for peer in (old, new)] == [wire.CHANGES] * 2
+    await server.registry.routing.clear("orders")
+
+    assert (await old.frame())[0] == wire.BOOKMARK
+    kind, _, body = await new.frame()
+    assert (kind, wire.decode_rule(body), (await new.frame())[0]) == (
+        wire.RULE,
+        None,
+        wire.BOOKMARK,
+    )
+    old.close()
+    new.close()
+
+
+async def test_client_cannot_write_or_displace_a_rollout(server: Mounted) -> None:
+    revision = await server.registry.routing.write("orders", rolling(state="paused"))
+    peer = await greeted(server)
+
+    for command in SetRouting("pay", rolling()), SetRouting("orders", None, revision):
+        assert (await peer.fault(peer.request(wire.WRITE, [command]))).field == "rule"
+    assert "abort" in refusal(await peer.write(SetRouting("Orders", None))).message
+    await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
+    peer.close()
+
+
+async def test_rule_change_ends_a_blocking_query(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    path, watches = "/v1/health/service/orders", server.server.node.observers.watches
+    index = (await server.request(path)).headers["x-consul-index"]
+    before = len(watches)
+    blocked = asyncio.create_task(server.request(f"{path}?index={index}"))
+    while len(watches) == before:
+        await asyncio.sleep(0.001)
+
+    revision = await server.registry.routing.set_split("orders", SHARES)
+
+    assert (await blocked).headers["x-consul-index"] == str(revision)
+
+
+async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: Mounted) -> None:
+    server.server.node.catalog.version = V2
+    async with waypost.connect(server.server.native_address, cache_dir=None) as registry:
+        with pytest.raises(Rejected, match="cluster upgrade"):
+            await registry.splits()
+        with pytest.raises(Rejected, match="cluster upgrade"):
+            await registry.split("orders", SHARES)
+    await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
+
+
+async def test_rule_of_a_service_without_instances_does_not_make_it_missing(
+    server: Mounted,
+) -> None:
+    await server.registry.routing.set_split("orders", SHARES)
+
+    assert (await server.request("/api/v1/overview")).json()["matching"] == 0
+
+
+async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> None:
+    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+    await enforce(server)
+
+    async def shows(name: str, path: str) -> bool:
+        response = await server.request(path, headers=bearer(name))
+        return "mallory" in response.raise_for_status().text
+
+    assert await shows("ops", ROLLOUT)
+    for path in ROLLOUT, SPLIT, "/api/v1/history?service=orders":
+        assert not await shows("provider", path)
+
+
+async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: Mounted) -> None:
+    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+
+    await server.request(ROLLOUT, method="POST", json={"action": "resume"})
+
+    rollout = server.server.node.catalog.routing_rules["orders"].rollout
+    assert rollout is not None
+    assert (rollout.state, rollout.overruled, rollout.disputed_by) == ("running", ("mallory",), "")

@@ -1,0 +1,276 @@
+"""Traffic reports from real clients, and the APIs that show them."""
+
+import asyncio
+import io
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from rich.console import Console
+
+import waypost
+from tests.unit.integrations.replicas import until
+from tests.unit.server.api.mounted import Mounted, mounted
+from tests.unit.server.api.native.peer import Peer
+from tests.unit.server.api.rest.test_metrics import parsed
+from waypost._cli import top
+from waypost._client.registry import core_of
+from waypost._protocol import wire
+from waypost._protocol.diagnostics import Overview, ServiceTraffic
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._server.features.traffic.store import SLOT_S
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+
+
+class Lab:
+    """A node with the service "orders", and the counts that it has received."""
+
+    def __init__(self, there: Mounted) -> None:
+        self.there, self.traffic = there, there.server.node.traffic
+        self.address = str(there.server.native_address)
+        self.seen: list[tuple[str, str, dict[str, Counts]]] = []
+        self.traffic.on_counts.append(lambda *each: self.seen.append(each))
+
+    async def close_slots(self) -> None:
+        """Move the clock to the time at which the current slot is complete."""
+        slot, elapsed_s = divmod(self.traffic._now_s(), SLOT_S)
+        self.traffic._offset_s += SLOT_S - elapsed_s + 7.1
+        await until(lambda: self.traffic.store.end > slot)
+
+    async def get(self, path: str, status: int = 200, token: str = "") -> Any:
+        headers = {"authorization": f"Bearer {token}"} if token else {}
+        return (await self.there.request(f"/api/v1/{path}", status, headers=headers)).json()
+
+    async def peer(self, token: str = "") -> Peer:
+        host, _, port = self.address.rpartition(":")
+        peer = await Peer.connect((host, int(port)), 0)
+        await peer.hello(token=token)
+        return peer
+
+
+@asynccontextmanager
+async def opened(**options: Any) -> AsyncIterator[Lab]:
+    async with mounted(**options) as there:
+        await there.register("orders", "o-1", version="1", host="127.1.0.1", incarnation=7)
+        yield Lab(there)
+
+
+async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> None:
+    for number in range(good + bad):
+        with suppress(KeyError):
+            async with registry.service("orders").call():
+                if number >= good:
+                    raise KeyError
+
+
+def rendered(screen: Any) -> list[list[str]]:
+    Console(file=(text := io.StringIO()), width=80).print(screen)
+    return [line.split() for line in text.getvalue().splitlines()]
+
+
+async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WAYPOST_SERVICE", "shop")
+    async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
+        assert (await lab.get("overview"))["services"][0]["traffic"] is None
+        assert (await lab.get("traffic/orders"))["current"] is None
+        await make_calls(registry, 15, 5)
+        core = core_of(registry)
+        assert core.traffic is not None
+        core._client_loop.call(core.traffic.report)
+        await until(lambda: lab.seen)
+        await lab.close_slots()
+
+        overview, graph = await lab.get("overview"), await lab.get("graph")
+        service = await lab.get("traffic/orders")
+        for figures in (
+            (await lab.get("traffic"))["services"]["orders"],
+            overview["services"][0]["traffic"],
+            graph["dependencies"][0]["traffic"],
+            *(service[rows][0]["current"] for rows in ("versions", "instances", "consumers")),
+        ):
+            assert (figures["requests"], figures["error_rate"]) == (20, 0.25)
+        assert service["consumers"][0]["consumer"] == graph["dependencies"][0]["consumer"] == "shop"
+
+        one = await core.inspect(wire.Inspect("traffic", "Orders"))
+        lines = rendered(
+            top._traffic_screen("orders", msgspec.json.decode(one, type=ServiceTraffic))
+        )
+        assert [line[0] for line in lines if "25.0%" in line] == ["(all)", "1", "shop", "o-1"]
+        now = msgspec.json.decode(await core.inspect(wire.Inspect("overview")), type=Overview)
+        assert [line[0] for line in rendered(top._screen(now, [])) if "25.0%" in line] == ["orders"]
+
+        text = (await lab.there.request("/metrics")).text
+        samples = {k: v for family in parsed(text).values() for k, v in family.samples.items()}
+        labels = frozenset({"service": "orders", "version": "1"}.items())
+        names = ("requests_total", "errors_total", "latency_seconds_count")
+        assert [samples[f"waypost_traffic_{name}", labels] for name in names] == [20, 5, 15]
+        if promtool := shutil.which("promtool"):
+            own = "".join(line for line in text.splitlines(True) if "waypost_traffic_" in line)
+            check = [promtool, "check", "metrics"]
+            await asyncio.to_thread(subprocess.run, check, input=own.encode(), check=True)
+
+
+async def test_client_reports_at_the_nodes_pace_and_only_after_calls() -> None:
+    async with opened() as lab:
+        lab.traffic.shortest_s = 0.01
+        async with waypost.connect(lab.address, cache_dir=None) as registry:
+            reporter = core_of(registry).traffic
+            assert reporter is not None
+            await registry.service("orders").ready()
+            assert reporter._timer is None
+
+            await make_calls(registry, 1)
+            await until(lambda: lab.seen and reporter._interval_s == 0.01)
+            assert (reporter._timer, reporter.is_scheduled) == (None, False)
+
+            reporter._interval_s = 3_600
+            await make_calls(registry, 2)
+        await until(lambda: len(lab.seen) == 2)  # Closing the client sends the rest.
+        assert [by_version["1"].requests for *_, by_version in lab.seen] == [1, 2]
+
+
+async def test_attempt_counts_for_the_version_at_its_start() -> None:
+    async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
+        service, reporter = registry.service("orders"), core_of(registry).traffic
+        assert reporter is not None
+        await make_calls(registry, 1)  # The first call is reported immediately.
+        await until(lambda: lab.seen)
+        async with service.call():
+            await lab.there.register("orders", "o-1", version="2", host="127.1.0.1", incarnation=7)
+            await until(lambda: service.instances[0].version == "2")
+
+        assert [version for _, _, version, *_ in reporter.attempts] == ["1"]
+
+
+async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with opened() as lab:
+        lab.traffic.shortest_s = 0.01
+        monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0.05)
+        async with (
+            waypost.connect(lab.address, cache_dir=None) as registry,
+            registry.service("orders").call(),
+        ):
+            await until(lambda: lab.seen)
+            await lab.close_slots()
+            seen = msgspec.convert(await lab.get("traffic/orders"), ServiceTraffic)
+            lines = rendered(top._traffic_screen("orders", seen))
+            assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
+            assert "waypost_traffic_overdue_total{" in (await lab.there.request("/metrics")).text
+            await lab.there.register("billing", "b-1")
+            billing = [InstanceCounts("b-1", "", Counts(1))]
+            lab.traffic.report("", TrafficReport("shop", 1, {"billing": billing}))
+            lab.seen.pop()
+            await lab.close_slots()
+            services = (await lab.get("overview"))["services"]
+            assert [each["traffic"]["overdue"] for each in services] == [1, 0]
+        await until(lambda: len(lab.seen) == 2)
+        counts = [by_version["1"] for *_, by_version in lab.seen]
+        assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]
+
+
+async def test_pinned_calls_are_in_the_figures_but_do_not_reach_rollouts() -> None:
+    async with opened() as lab:
+        async with waypost.connect(lab.address, cache_dir=None) as registry:
+            await registry.split("orders", {"1": 100}, allows_pinning=True)
+            transport = waypost.httpx.AsyncTransport(waypost.Balancer(registry, max_attempts=1))
+            async with httpx.AsyncClient(transport=transport) as client:
+                for headers in ({}, {"waypost-version": "1"}, {"waypost-version": "1"}):
+                    with suppress(httpx.ConnectError):
+                        await client.get("http://orders/", headers=headers)
+        own = lab.traffic.store.own_counts
+        await until(lambda: sum(counts.requests for *_, counts in own()) == 3)
+        assert sum(c.requests for *_, by_version in lab.seen for c in by_version.values()) == 1
+
+
+async def test_counts_from_an_outage_are_dropped() -> None:
+    async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
+        core = core_of(registry)
+        assert core.traffic is not None
+        core.traffic.attempts["orders", "o-1", "1", False, False, 9] += 1
+
+        core._client_loop.call(core.traffic.report)
+
+        assert not core.traffic.attempts
+
+
+FORKS = """
+import os, sys, waypost
+
+def call():
+    with waypost.connect(sys.argv[1], cache_dir=None).blocking().service("orders").call():
+        pass
+
+call()
+call() if os.fork() == 0 else os.wait()
+"""
+
+
+async def test_parent_and_child_report_their_own_calls_at_exit() -> None:
+    async with opened() as lab:
+        command = [sys.executable, "-W", "ignore", "-c", FORKS, lab.address]
+        await asyncio.to_thread(subprocess.run, command, check=True)
+        await until(lambda: not lab.there.server.node.clients.connections)
+
+        assert [by_version["1"].requests for *_, by_version in lab.seen] == [1, 1]
+
+
+@pytest.mark.parametrize("by", ["option", "variable", "node"])
+async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if by == "variable":
+        monkeypatch.setenv("WAYPOST_REPORT_TRAFFIC", "0")
+    async with opened(traffic=by != "node") as lab:
+        received = list[object]()
+        monkeypatch.setattr(lab.traffic, "report", lambda *report: received.append(report))
+        option = False if by == "option" else None
+        async with waypost.connect(lab.address, cache_dir=None, report_traffic=option) as registry:
+            await make_calls(registry, 3)
+        await until(lambda: not lab.there.server.node.clients.connections)
+
+        assert not received
+        assert (await lab.get("traffic"))["is_collected"] == (by != "node")
+
+
+async def test_reporting_and_reading_follow_the_grants() -> None:
+    grants = {
+        "ann": Grants(admin=True),
+        "shop": Grants(resolve=("orders",)),
+        "oncall": Grants(operate=("orders",)),
+        "other": Grants(resolve=("billing",)),
+    }
+    tokens = {name: token_of(name.encode().ljust(32, b".")) for name in grants}
+    async with opened() as lab:
+        await lab.there.register("billing", "b-1", host="127.1.0.1")
+        handle = lab.there.registry.identities.handle
+        for name, each in grants.items():
+            await handle(wire.AccessRequest("allow", name, each, sha256_of(tokens[name])))
+            PRINCIPAL.set(principal_of(lab.there.server.node, tokens["ann"]))
+        await handle(wire.AccessRequest("enforce"))
+
+        peer = await lab.peer(tokens["shop"])
+        rows = {"billing": [("b-1", "", Counts(7))], "Orders": [("o-1", "1", Counts(9))]}
+        fault = await peer.fault(peer.request(wire.TRAFFIC, ("claimed", 1, rows)))
+        peer.abort()
+        assert fault.code == "denied"
+        assert lab.seen == [("shop", "orders", {"1": Counts(9)})]
+        await lab.close_slots()
+
+        async def consumers(name: str) -> list[str] | None:
+            rows = (await lab.get("traffic/orders", 200, tokens[name]))["consumers"]
+            return rows and [row["consumer"] for row in rows]
+
+        assert [await consumers(name) for name in ("ann", "oncall", "shop")] == [
+            ["shop"],
+            ["?"],
+            None,
+        ]
+        await lab.get("traffic/orders", 403, tokens["other"])
+        assert not (await lab.get("traffic", 200, tokens["other"]))["services"]
+        headers = {"authorization": f"Bearer {tokens['other']}"}
+        assert "orders" not in (await lab.there.request("/metrics", headers=headers)).text

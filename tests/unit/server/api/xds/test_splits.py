@@ -1,0 +1,118 @@
+"""Tests for the xDS resources of a service with a split, and for the order of their updates."""
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from envoy.config.endpoint.v3 import endpoint_pb2
+from envoy.config.route.v3 import route_pb2
+from google.protobuf import any_pb2
+
+from tests.unit.server.api.mounted import mounted
+from tests.unit.server.api.xds.records import record
+from tests.unit.server.api.xds.world import Client, World
+from waypost._protocol.commands import Register
+from waypost._protocol.routing import RoutingRule
+from waypost._server.api.xds.delta import DeltaStream
+from waypost._server.api.xds.endpoints import endpoints_of, split_localities
+from waypost._server.api.xds.resources import (
+    CDS,
+    EDS,
+    PINNED_MAX,
+    RDS,
+    Resource,
+    ResourceCache,
+    assignments_of,
+)
+from waypost._server.api.xds.sotw import SotwStream
+from waypost._server.runtime.chunking import at_once
+from waypost.model import Instance
+
+PINNED = "orders:v=2"
+
+
+def decoded(kind: Any, resource: Resource | None) -> Any:
+    assert resource is not None
+    return kind.FromString(any_pb2.Any.FromString(resource.body).value)
+
+
+def test_locality_and_endpoint_weights_give_the_split() -> None:
+    records = [
+        *(record(f"a{n}", port=n + 1, version="2", zone=f"z{n % 3}") for n in range(50)),
+        record("b", port=101, version="1", zone="z0"),
+        record("c", port=102, version="1", health="critical"),
+        record("d", port=103, version="3"),
+    ]
+    rule = RoutingRule({"1": 99, "2": 1})
+
+    localities = at_once(split_localities(rule, at_once(endpoints_of(records))))
+
+    sums = Counter[str]()
+    for locality in localities or ():
+        (version,) = {each.version for each in locality.endpoints}
+        assert locality.weight == sum(each.weight for each in locality.endpoints)
+        sums[version] += locality.weight
+    assert set(sums) == {"1", "2"}
+    assert sums["2"] / sums.total() == pytest.approx(0.01)
+
+
+def test_number_of_pinned_versions_is_limited() -> None:
+    records = [record(f"i{n}", port=n + 1, version=str(n)) for n in range(100)]
+
+    pinned = at_once(assignments_of(records, RoutingRule({"99": 100}, allows_pinning=True))).pinned
+
+    assert len(pinned.keys() - {"unavailable"}) == PINNED_MAX
+    assert "99" in pinned
+
+
+@pytest.mark.parametrize("count", [2, 1_100])
+async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int) -> None:
+    async with mounted() as server:
+        registry = server.registry
+        cache = ResourceCache(lambda: registry.unfiltered.catalog)
+        for version in (1, 2):
+            ports = range(version, count + 1, 2)
+            instances = [
+                Instance("orders", f"i{n}", "127.0.0.1", n, version=str(version)) for n in ports
+            ]
+            await registry.write([Register(each, "", "passing", "") for each in instances])
+
+        async def seen(rule: RoutingRule) -> tuple[list[str], set[int]]:
+            await registry.routing.write("orders", rule)
+            cache.forget(["orders"])
+            await cache.prepare(RDS, "orders")
+            (host,) = decoded(route_pb2.RouteConfiguration, cache.find(RDS, "orders")).virtual_hosts
+            await cache.prepare(EDS, PINNED)
+            assignment = decoded(endpoint_pb2.ClusterLoadAssignment, cache.find(EDS, PINNED))
+            endpoints = [each for place in assignment.endpoints for each in place.lb_endpoints]
+            remainders = {each.endpoint.address.socket_address.port_value % 2 for each in endpoints}
+            return [route.route.cluster for route in host.routes], remainders
+
+        routes = ["orders:v=1", PINNED, "orders:v=unavailable", "orders"]
+        assert await seen(RoutingRule({"1": 100}, allows_pinning=True)) == (routes, {0})
+        assert cache.lists(PINNED)
+        assert await seen(RoutingRule({"1": 100})) == (["orders"], {1})
+        assert not cache.lists(PINNED)
+
+
+@pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])
+def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
+    world = World("orders")
+    client = Client(world, protocol(world))
+    client.request(CDS)
+    client.request(RDS, "orders")
+    client.settle()
+
+    for pinned in (["2"], ["3"], []):
+        world.pinned = pinned
+        client.change("orders", 1)
+        client.push()
+        while client.responses:
+            # One response at a time shows that the next one has waited for the ACK.
+            assert len(client.responses) == 1
+            client.receive()
+            routed = client.have[RDS]["orders"].removeprefix("only")
+            assert not routed or f"orders:v={routed}" in client.have[CDS]
+            client.serve()
+        assert set(client.have[CDS]) == {"orders", *world.pinned_names("orders")}
+        assert client.have[RDS]["orders"] == "only" + "".join(pinned)

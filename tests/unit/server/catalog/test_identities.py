@@ -1,0 +1,138 @@
+"""Tests for identities in the catalog, which checks permissions again when applying a write."""
+
+from tests.unit.server.catalog.feed import Feed, instance
+from waypost._protocol.commands import (
+    IDENTITY_CHANGED,
+    ActFor,
+    AddCredential,
+    Command,
+    ExpireCredentials,
+    PutIdentity,
+    Refused,
+    Register,
+    RevokeIdentity,
+    SetAccess,
+    Sweep,
+)
+from waypost._protocol.identities import CREDENTIALS_MAX, Grants, Identity
+from waypost._server.catalog.snapshot_format import digest, dump, load
+
+ADMIN = PutIdentity("ann", Grants(admin=True), b"a" * 32)
+ORDERS = PutIdentity("orders", Grants(register=("orders",)), b"o" * 32)
+
+
+def as_now(feed: Feed, name: str) -> Command:
+    return ActFor(name, feed.catalog.identities.by_name[name].generation)
+
+
+def code(outcome: object) -> str:
+    assert isinstance(outcome, Refused), outcome
+    return outcome.code
+
+
+def secured() -> Feed:
+    feed = Feed()
+    feed.apply(ORDERS)
+    feed.apply(ADMIN)
+    assert feed.apply(as_now(feed, "ann"), SetAccess(True)) == [0]
+    return feed
+
+
+def test_a_write_of_an_earlier_generation_has_no_effect_whatever_a_api_believed() -> None:
+    feed = secured()
+    earlier = as_now(feed, "orders")
+    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1))
+
+    late = feed.apply(earlier, Register(instance("o-1")), Register(instance("o-2")))
+
+    assert [code(each) for each in late] == [IDENTITY_CHANGED] * 2
+    assert not feed.catalog.service_names()
+    assert feed.apply(as_now(feed, "orders"), Register(instance("o-1"))) != late
+
+
+def test_an_identity_that_is_made_anew_does_not_inherit_what_was_under_way() -> None:
+    feed = secured()
+    earlier = as_now(feed, "orders")
+
+    feed.apply(as_now(feed, "ann"), RevokeIdentity("orders"), ORDERS)
+
+    assert code(feed.apply(earlier, Register(instance()))[0]) == IDENTITY_CHANGED
+
+
+def test_a_node_that_missed_the_enforcement_lets_nobody_in() -> None:
+    feed = secured()
+
+    assert code(feed.apply(Register(instance()))[0]) == "denied"
+    assert code(feed.apply(SetAccess(False))[0]) == "denied"
+    assert feed.apply(Sweep()) == [0], "nodes go on with their own work"
+
+
+def test_a_new_registry_is_secured_without_an_admin_and_one_with_identities_is_not() -> None:
+    new, used = Feed(), Feed()
+    used.apply(ORDERS)
+
+    for feed in (new, used):
+        assert feed.apply(SetAccess(True, is_first=True)) == [0]
+
+    assert new.catalog.identities.is_enforced
+    assert not used.catalog.identities.is_enforced
+    operator = ActFor("operator", 0)
+    assert new.apply(operator, ORDERS, ADMIN) == [1, 1]
+    assert code(new.apply(operator, RevokeIdentity("ann"))[0]) == "rejected", "the only admin"
+
+
+def test_identities_survive_a_snapshot() -> None:
+    feed = secured()
+
+    read = load(dump(feed.catalog))
+
+    assert digest(read) == digest(feed.catalog)
+    table = read.identities
+    assert table.is_enforced
+    assert table.has_admin
+    assert table.by_token_hash == {b"a" * 32: "ann", b"o" * 32: "orders"}
+    assert code(Feed(read).apply(Register(instance()))[0]) == "denied"
+
+
+def test_a_token_ends_by_the_stamp_of_the_entry_that_ends_it() -> None:
+    feed = secured()
+    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1_000))
+    assert feed.catalog.identities.next_end_ms == feed.now_ms + 1_000
+
+    assert feed.apply(ExpireCredentials(), later_ms=999) == [0]
+    assert feed.apply(ExpireCredentials(), later_ms=1) == [1]
+
+    assert list(feed.catalog.identities.by_token_hash) == [b"a" * 32, b"n" * 32]
+    assert feed.catalog.identities.next_end_ms == 0
+
+
+def test_an_identity_has_a_few_tokens_and_the_oldest_makes_room() -> None:
+    feed = secured()
+    for number in range(CREDENTIALS_MAX + 1):
+        assert feed.apply(
+            as_now(feed, "ann"), AddCredential("orders", bytes([number]) * 32, 9)
+        ) == [0]
+
+    orders: Identity = feed.catalog.identities.by_name["orders"]
+    assert [credential.sha256[0] for credential in orders.credentials] == [1, 2, 3, 4]
+    assert len(feed.catalog.identities.by_token_hash) == CREDENTIALS_MAX + 1
+
+
+def test_two_identities_never_have_the_same_token() -> None:
+    feed = secured()
+    pay = PutIdentity("pay", Grants(), ORDERS.sha256)
+
+    assert code(feed.apply(as_now(feed, "ann"), pay)[0]) == "rejected"
+    taken = AddCredential("ann", ORDERS.sha256, 1)
+    assert code(feed.apply(as_now(feed, "ann"), taken)[0]) == "rejected"
+
+
+def test_the_same_identity_again_changes_nothing() -> None:
+    feed = secured()
+    before = digest(feed.catalog), feed.catalog.identities.by_name["orders"]
+
+    assert feed.apply(as_now(feed, "ann"), ORDERS) == [0]
+
+    assert feed.catalog.identities.by_name["orders"] == before[1]
+    other = PutIdentity("orders", Grants(register=("pay",)), ORDERS.sha256)
+    assert code(feed.apply(as_now(feed, "ann"), other)[0]) == "rejected"

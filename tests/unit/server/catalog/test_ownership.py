@@ -1,0 +1,185 @@
+"""The ownership table stays consistent with the catalog under arbitrary writes."""
+
+from collections.abc import Callable
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.unit.server.catalog.feed import Feed
+from waypost._protocol.commands import (
+    ActFor,
+    Attach,
+    CloseLockSession,
+    Command,
+    Deregister,
+    Detach,
+    DropCheck,
+    DropKey,
+    DropNode,
+    LogBatch,
+    OnCheck,
+    OnNode,
+    OnService,
+    OpenLockSession,
+    Outcome,
+    PutCheck,
+    PutIdentity,
+    PutKey,
+    PutNode,
+    Refused,
+    Register,
+    RegisterChecked,
+    RevokeIdentity,
+    Transact,
+)
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.ownership import KEY, LOCK_SESSION, SESSION
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
+from waypost.model import Instance
+
+QUOTA = Quota(instances=2, checks=2, bytes=12_000)
+ids = st.sampled_from("xyz")
+registrations = st.builds(
+    lambda id_, session, size: Register(
+        Instance("s", id_, "h", 1, tags=("t" * size,), node="n"), session
+    ),
+    ids,
+    st.sampled_from(["", "x"]),
+    st.sampled_from([1, 5_000]),
+)
+checks = ids.map(lambda id_: Check(id_, "ttl"))
+puts = st.builds(
+    PutKey,
+    ids,
+    st.sampled_from([b"", bytes(5_000)]),
+    st.just(0),
+    st.sampled_from([-1, 0]),
+    st.just(""),
+    st.just(""),
+)
+commands = st.one_of(
+    registrations,
+    st.builds(RegisterChecked, registrations, st.tuples(checks)),
+    st.builds(lambda id_, check: PutCheck("s", id_, "", check), ids, checks),
+    puts,
+    st.builds(Transact, st.lists(puts, max_size=2)),
+    ids.flatmap(
+        lambda id_: st.sampled_from(
+            [
+                Deregister("s", id_),
+                DropCheck("s", id_, "", "x"),
+                Transact([OnService("delete", "n", (id_,))]),
+                Attach(id_, "n", 1, 1),
+                Detach(id_),
+                DropKey(id_),
+                DropKey("", True),
+                OpenLockSession(id_, "", "n", 0, "delete", 0),
+                CloseLockSession(id_),
+            ]
+        )
+    ),
+)
+
+
+def write(
+    catalog: Catalog, name: str, *part: Command, quota: Quota | None = QUOTA
+) -> list[Outcome]:
+    generation = 0 if name == OPERATOR else catalog.identities.by_name[name].generation
+    batch = LogBatch(1, [[ActFor(name, generation, quota=quota), *part]])
+    return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
+
+
+def with_identities() -> Catalog:
+    catalog = Catalog()
+    write(catalog, OPERATOR, *(PutIdentity(name, Grants(), name.encode()) for name in "ab"))
+    return catalog
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from("ab"), st.lists(commands, min_size=1, max_size=3)), min_size=10
+    )
+)
+def test_every_object_has_an_owner_within_quota_and_is_removed_on_revocation(
+    writes: list[tuple[str, list[Command]]],
+) -> None:
+    catalog, restored = with_identities(), with_identities()
+    for name, part in writes:
+        restored = load(dump(restored))
+        assert write(catalog, name, *part) == write(restored, name, *part)
+        assert set(catalog.owners.owned) == {
+            *(("s", id_) for id_ in catalog.service("s") or ()),
+            *((KEY, pair.key) for pair in catalog.keys.under("")),
+            *((SESSION, session.id) for session in catalog.sessions),
+            *((LOCK_SESSION, each.id) for each in catalog.lock_sessions.all()),
+        }
+        totals = [catalog.owners.total_of(each) for each in "ab"]
+        assert sum(total.checks for total in totals) == catalog.checks.count
+        assert all(t.instances <= 2 and t.checks <= 2 and t.bytes <= 12_000 for t in totals)
+    assert digest(catalog) == digest(restored)
+
+    write(catalog, OPERATOR, RevokeIdentity("a"), RevokeIdentity("b"))
+    assert not catalog.services.instance_count
+    assert not catalog.lock_sessions.all()
+
+
+def test_an_admin_who_changes_an_instance_does_not_take_it_along() -> None:
+    catalog = with_identities()
+    write(catalog, "a", Register(Instance("s", "x", "h", 1)))
+    write(catalog, "b", Register(Instance("s", "x", "h", 1, zone="mended")), quota=None)
+
+    assert write(catalog, OPERATOR, RevokeIdentity("b"), RevokeIdentity("a")) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        RegisterChecked(Register(Instance("s", "x", "h", 1)), (Check("a", "ttl"),)),
+        PutKey("\N{GRINNING FACE}" * 1_024, b""),
+        Attach("x" * 4_096, "n", 1_000, 1_000),
+    ],
+)
+def test_check_output_keys_and_session_ids_count_in_bytes(command: Command) -> None:
+    feed = Feed()
+    feed.one(PutIdentity("pay", Grants(), b"hash"))
+    generation = feed.catalog.identities.by_name["pay"].generation
+
+    (outcome,) = feed.apply(ActFor("pay", generation, quota=Quota(9, 9, 4_096)), command)
+
+    assert isinstance(outcome, Refused)
+    assert "bytes" in outcome.message
+
+
+@pytest.mark.parametrize(
+    "command_for",
+    [
+        lambda name: PutNode(NodeEntry(name)),
+        lambda name: PutCheck("", "", name, Check("c", "ttl")),
+        lambda name: Transact([OnNode("set", NodeEntry(name))]),
+        lambda name: Transact([OnCheck("set", name, Check("c"), is_server=True)]),
+        lambda name: Transact(
+            [
+                OnService(
+                    "set", name, (name,), Instance("s", name, "h", 1, node=name), is_server=True
+                )
+            ]
+        ),
+    ],
+)
+def test_nodes_and_transactions_count_until_they_are_removed(
+    command_for: Callable[[str], Command],
+) -> None:
+    catalog = with_identities()
+
+    outcomes = [write(catalog, "a", command_for(f"n{number}"))[0] for number in range(30)]
+
+    assert not isinstance(outcomes[0], Refused)
+    assert isinstance(outcomes[-1], Refused)
+    assert digest(load(dump(catalog))) == digest(catalog)
+    for number in range(30):
+        write(catalog, "b", Deregister("s", f"n{number}"), DropNode(f"n{number}"))
+    assert not catalog.owners.owned

@@ -1,0 +1,552 @@
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.unit.server.catalog.feed import Feed, check_invariants, instance
+from tests.unit.server.catalog.workload import batches
+from waypost._protocol.commands import (
+    Attach,
+    Expire,
+    LogBatch,
+    Origin,
+    Outcome,
+    PutCheck,
+    PutNode,
+    Refused,
+    Register,
+    SetHealth,
+    Suspect,
+)
+from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._protocol.versions import NEWEST, V1
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.deduplication import Origins
+from waypost._server.catalog.eviction import Bucket
+from waypost._server.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import Pair
+from waypost.errors import CorruptData
+from waypost.model import Record
+
+
+def busy(count: int, seed: int = 7) -> Catalog:
+    catalog = Catalog()
+    for index, batch in enumerate(batches(seed, count), 1):
+        apply_entry(catalog, index, batch)
+    return catalog
+
+
+def state(catalog: Catalog) -> object:
+    """Tell all that a snapshot keeps, read through the catalog and not through its bytes."""
+    return (
+        catalog.revision,
+        catalog.now_ms,
+        catalog.serial,
+        catalog.services.instance_count,
+        catalog.services.orphan_count,
+        [
+            (name, each.revision, each.bucket, list(each.orphans), list(each.items()))
+            for name, each in catalog.services.by_name.items()
+        ],
+        [(s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in catalog.sessions],
+        [catalog.held(session) for session in catalog.sessions],
+        list(catalog.origins.windows()),
+        list(catalog.origins.bulk()),
+        keyspace_state(catalog),
+        list(catalog.checks.instances.items()),
+        list(catalog.checks.nodes.items()),
+        list(catalog.checks.revisions.items()),
+        list(catalog.nodes.entries.items()),
+        (catalog.checks.count, catalog.checks.revision, catalog.nodes.revision),
+    )
+
+
+def keyspace_state(catalog: Catalog) -> object:
+    keys, lock_sessions = catalog.keys, catalog.lock_sessions
+    return (
+        keys.revision,
+        keys.forgotten,
+        keys.size,
+        list(keys.under("")),
+        keys.graves(),
+        [(each, keys.held_by(each.id)) for each in lock_sessions.all()],
+        lock_sessions.revision,
+        lock_sessions.delays(catalog.now_ms),
+        list(catalog.events.latest),
+        catalog.events.count,
+    )
+
+
+@pytest.mark.parametrize("count", [0, 1, 30, 300])
+def test_snapshot_round_trips(count: int) -> None:
+    catalog = busy(count)
+
+    loaded = load(dump(catalog))
+
+    assert state(loaded) == state(catalog)
+    assert digest(loaded) == digest(catalog)
+    check_invariants(loaded)
+
+
+def test_the_sample_reaches_what_a_snapshot_must_keep() -> None:
+    catalog = busy(300)
+
+    assert catalog.services.orphan_count > 0
+    assert len(catalog.sessions) > 0
+    assert len(catalog.origins) > 3
+    assert len(catalog.origins._bulk) > 3
+    assert any(len(window) == 16 * 3 for _, window in catalog.origins.windows())
+    assert len(catalog.keys) > 3
+    assert catalog.keys.graves()
+    assert any(pair.holder for pair in catalog.keys.under(""))
+    assert any(pair.lock_index for pair in catalog.keys.under(""))
+    assert catalog.lock_sessions.delays(catalog.now_ms)
+    assert any(each.ttl_ms for each in catalog.lock_sessions.all())
+    assert catalog.events.latest
+    assert len(catalog.checks.instances) > 5
+    assert len(catalog.checks.nodes) > 0
+    assert len(catalog.nodes.entries) > 0
+    assert any(each.bucket for each in catalog.services.by_name.values())
+    assert any(record.suspect and record.session for record in everyone(catalog))
+    assert any(not record.session and not record.suspect for record in everyone(catalog))
+
+
+def everyone(catalog: Catalog) -> Iterator[Record]:
+    for name in catalog.service_names():
+        yield from (catalog.service(name) or {}).values()
+
+
+def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> None:
+    live = Catalog()
+    loaded = Catalog()
+    for index, batch in enumerate(batches(seed=8, count=300), 1):
+        assert apply_entry(live, index, batch) == apply_entry(loaded, index, batch)
+        if index % 7 == 0:
+            loaded = load(dump(loaded))
+
+    assert list(dump(loaded)) == list(dump(live))
+    assert state(loaded) == state(live)
+
+
+def test_the_history_of_an_older_snapshot_begins_at_its_revision() -> None:
+    catalog = busy(50)
+
+    loaded = load(dump(catalog, with_history=False))
+
+    assert loaded.history.floor == 50
+    assert loaded.history.since("", 49) is None
+    assert loaded.history.since("", 50) == []
+    assert all(loaded.since(name, 50) == [] for name in loaded.service_names())
+
+
+def test_the_bounds_of_the_history_are_those_asked_for() -> None:
+    loaded = load(dump(Catalog()), changes_max=2)
+    feed = Feed(loaded)
+
+    for number in range(5):
+        feed.one(Register(instance(f"i-{number}")))
+
+    assert len(loaded.history) == 2
+
+
+@given(
+    seed=st.integers(0, 3),
+    before=st.integers(0, 60),
+    between=st.lists(st.integers(0, 6), max_size=12),
+    second=st.booleans(),
+)
+def test_a_snapshot_is_the_state_at_its_revision_whatever_happens_meanwhile(
+    seed: int, before: int, between: list[int], second: bool
+) -> None:
+    coming = iter(batches(seed, before + sum(between)))
+    catalog = Catalog()
+    for _ in range(before):
+        apply_entry(catalog, catalog.revision + 1, next(coming))
+    expected = b"".join(dump(catalog))
+
+    walk = dump(catalog, chunk_bytes=1)
+    later: Iterator[bytes] = iter(())
+    later_expected = b""
+    written: list[bytes] = []
+    for number, count in enumerate(between):
+        for _ in range(count):
+            apply_entry(catalog, catalog.revision + 1, next(coming))
+        written.append(next(walk, b""))
+        if second and number == 2:
+            later_expected = b"".join(dump(catalog))
+            later = dump(catalog, chunk_bytes=1)
+
+    assert b"".join([*written, *walk]) == expected
+    assert b"".join(later) == later_expected
+    check_invariants(catalog)
+
+
+def test_a_snapshot_begins_when_it_is_asked_for_and_not_when_it_is_first_read() -> None:
+    feed = Feed()
+    feed.one(Register(instance("i-1")))
+
+    walk = dump(feed.catalog)
+    feed.one(Register(instance("i-2")))
+
+    loaded = load(walk)
+    assert loaded.revision == 1
+    assert list(loaded.service("orders") or ()) == ["i-1"]
+
+
+def test_a_service_that_goes_and_comes_back_meanwhile_is_written_as_it_was() -> None:
+    feed = Feed()
+    attachment = feed.attach()
+    feed.one(Register(instance("i-1"), "s-1"))
+
+    walk = dump(feed.catalog)
+    feed.one(Expire("s-1", attachment))
+    feed.attach("s-2")
+    feed.one(Register(instance("i-9"), "s-2"))
+
+    loaded = load(walk)
+    assert list(loaded.service("orders") or ()) == ["i-1"]
+    assert [session.id for session in loaded.sessions] == ["s-1"]
+
+
+@pytest.mark.parametrize("steps", [0, 1, 2])
+@pytest.mark.parametrize("drop", [True, False])
+def test_a_snapshot_that_is_not_read_to_its_end_costs_nothing_more(steps: int, drop: bool) -> None:
+    catalog = busy(20)
+
+    walk = dump(catalog, chunk_bytes=1)
+    for _ in range(steps):
+        next(walk)
+    assert len(catalog.services.captures) == 1
+    if drop:
+        del walk
+    else:
+        walk.close()  # type: ignore[attr-defined]
+
+    assert not catalog.services.captures
+
+
+def big(services: int, each: int) -> Feed:
+    feed = Feed()
+    for service in range(services):
+        commands = [
+            Register(
+                instance(
+                    f"i-{number:06d}",
+                    f"service-{service}",
+                    zone="zone-a",
+                    tags=("x", "y"),
+                    meta={"team": "payments", "rack": "r-17"},
+                )
+            )
+            for number in range(each)
+        ]
+        feed.apply(*commands)
+    return feed
+
+
+@pytest.mark.parametrize(("services", "each"), [(1, 10_000), (2_000, 5)])
+def test_chunks_are_bounded_for_one_service_as_for_many(services: int, each: int) -> None:
+    feed = big(services, each)
+
+    chunks = list(dump(feed.catalog))
+
+    assert len(chunks) > 5
+    assert all(CHUNK_BYTES <= len(chunk) < 2 * CHUNK_BYTES for chunk in chunks[:-1])
+    assert load(chunks).services.instance_count == services * each
+
+
+def test_writing_touches_no_more_of_the_catalog_than_it_has_reached() -> None:
+    feed = big(50, 20)
+    walk = dump(feed.catalog, chunk_bytes=1)
+    (capture,) = feed.catalog.services.captures
+
+    next(walk)
+    assert not capture._copies
+    feed.one(SetHealth("service-49", "i-000000", "critical"))
+    feed.one(SetHealth("service-49", "i-000001", "critical"))
+
+    assert list(capture._copies) == ["service-49"]
+    assert list(walk)
+    assert not capture._copies
+
+
+def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
+    feed = Feed()
+    attachment = feed.attach()
+    feed.apply(*[Register(instance(f"i-{number:04d}"), "s-1") for number in range(1_500)])
+    feed.one(Expire("s-1", attachment))
+    assert feed.catalog.services.orphan_count == 1_050
+
+    chunks = dump(feed.catalog, chunk_bytes=1, with_history=False)
+    frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
+
+    assert [len(frame[4]) for frame in frames[2:]] == [1_050, 0, 0, 0, 0]
+    assert [len(frame[5]) for frame in frames[2:]] == [256, 256, 256, 256, 26]
+    assert state(load(dump(feed.catalog))) == state(feed.catalog)
+
+
+def test_bytes_may_be_cut_anywhere() -> None:
+    catalog = busy(60)
+    whole = b"".join(dump(catalog))
+
+    for size in (1, 3, 7, 100, len(whole)):
+        chunks = [whole[start : start + size] for start in range(0, len(whole), size)]
+        assert digest(load(chunks)) == digest(catalog)
+    assert digest(load([whole[:10], b"", whole[10:]])) == digest(catalog)
+
+
+# Damage
+
+
+def test_a_single_flipped_bit_anywhere_is_noticed() -> None:
+    whole = b"".join(dump(busy(4)))
+
+    for position in range(len(whole)):
+        damaged = bytearray(whole)
+        damaged[position] ^= 1 << position % 8
+        with pytest.raises(CorruptData):
+            load([bytes(damaged)])
+
+
+def test_a_missing_end_is_noticed_wherever_it_is_cut() -> None:
+    whole = b"".join(dump(busy(4)))
+
+    for length in range(len(whole)):
+        with pytest.raises(CorruptData):
+            load([whole[:length]])
+
+
+def test_frames_that_are_missing_repeated_or_moved_are_noticed() -> None:
+    frames = list(dump(busy(40), chunk_bytes=1))
+    assert len(frames) > 5
+    last = len(frames) - 1
+
+    for wrong in (
+        frames[1:],
+        frames[:3] + frames[4:],
+        [*frames, frames[last]],
+        [frames[0], *frames],
+        [*frames[:2], frames[3], frames[2], *frames[4:]],
+    ):
+        with pytest.raises(CorruptData):
+            load(wrong)
+
+
+def framed(*payloads: object) -> list[bytes]:
+    """Frame payloads with the right checksums, whatever they say."""
+    frames: list[bytes] = []
+    checksum = 0
+    for payload in payloads:
+        data = msgspec.msgpack.encode(payload)
+        checksum = crc32(data, checksum)
+        frames.append(len(data).to_bytes(4, "big") + checksum.to_bytes(4, "big") + data)
+    return frames
+
+
+RECORD = Record(instance(incarnation=1), "passing", 1, "", False, "", 1)
+HEAD = [0, "waypost catalog", 4, 9, 1_000, 9, 1, 1, 0, 0, False, 0, 0, 0]
+KEYED = [*HEAD[:10], True, 0, 0, 0]
+CHECKED = [*HEAD[:11], 1, 9, 0]
+ROW = [5, [["orders", "i-1", "passing", "", []]]]
+LOST = [5, [["orders", "i-2", "passing", "", []]]]
+KEYSPACE = [16, 8, 0, 3, 1, 1, 0, []]
+HOLDER = ["h-1", "mine", "n", 0, "release", 15_000, ["serfHealth"], [], 3]
+EVENT = ["e-1", "deploy", b"now", "", "", "", 1, 2]
+ORPHAN = Record(instance(incarnation=1), "passing", 1, "", True, "", 1)
+STATE = CheckState("orders", "i-1", "", Check("http", kind="manual"), "passing", "", 1, 8)
+NODE_STATE = CheckState("", "", "m-1", Check("disk", kind="manual"), "warning", "95 %", 1, 8)
+DATA = Path(__file__).parent / "data"
+HELD = Record(instance(incarnation=1), "passing", 1, "", False, "s-1", 1)
+
+
+def test_the_format_is_the_one_described() -> None:
+    head = [0, "waypost catalog", 4, 9, 1_000, 9, 1, 1, 1, 1, True, 4, 8, 7]
+    keyspace = [16, 8, 0, 3, 1, 1, 3, [EVENT]]
+    rows = [[18, [HOLDER], [], []], [18, [], [["k", 9_000]], []], [18, [], [], [["gone/", 5]]]]
+    pairs = [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]
+    sessions = [1, [["s-1", "n-1", 3, 10_000, 2_000]]]
+    windows = [3, [["c-1", [7, 4, ["invalid", "port: 0"], 8, 5, None, 9, 6, 4]]]]
+    bulk = [4, [["c-0", 3, []], ["c-1", 8, [3, 4]]]]
+    records = [2, "orders", 4, [5, 1_000, 900], [], [HELD]]
+    checked = [5, [["orders", "i-1", "passing", "", [STATE]]]]
+    node_checks = [6, [["m-1", [NODE_STATE]]]]
+    nodes = [7, [["m-1", "10.0.0.7", "", {}, {}, 7]]]
+    revisions = [8, [["orders", 8]]]
+    written = [head, keyspace, *rows, pairs, sessions, windows, bulk, records]
+    written += [checked, node_checks, nodes, revisions]
+
+    loaded = load(framed(*written))
+
+    assert loaded.checks.own(("orders", "i-1")) == (STATE,)
+    assert loaded.checks.of_node("m-1") == (NODE_STATE,)
+    assert loaded.nodes.entries == {"m-1": NodeEntry("m-1", "10.0.0.7", revision=7)}
+    assert (loaded.checks.revision, loaded.nodes.revision) == (8, 7)
+    assert loaded.checks.revisions == {"orders": 8}
+    assert (loaded.revision, loaded.now_ms, loaded.serial) == (9, 1_000, 9)
+    assert loaded.service("orders") == {"i-1": HELD}
+    assert loaded.services.by_name["orders"].bucket == Bucket(5, 1_000, 900)
+    assert loaded.service_revision("orders") == 4
+    assert list(loaded.keys.under("")) == [Pair("k", b"v", 7, 1, "h-1", 4, 6)]
+    assert loaded.keys.revision == 8
+    assert loaded.keys.graves() == [("gone/", 5)]
+    assert loaded.lock_sessions.is_held_back("k", 8_999)
+    again = apply_entry(
+        loaded, 10, LogBatch(0, [[]] * 3, [Origin("c-1", seq) for seq in (9, 8, 7)])
+    )
+    assert again.repeated == {0: 6, 1: 5, 2: 4}
+    assert again.outcomes == [[4], [3, 4], [Refused("invalid", "port: 0")]]
+    loaded = load(framed(*written))
+    assert list(dump(loaded, with_history=False)) == [b"".join(framed(*written))]
+
+
+def test_a_snapshot_that_an_older_build_wrote_still_loads() -> None:
+    """Commit b9afa33 wrote the file, from the first 40 entries of its workload."""
+    loaded = load([(DATA / "snapshot-v4.bin").read_bytes()])
+
+    assert (loaded.revision, loaded.services.instance_count, len(loaded.services)) == (40, 91, 3)
+    assert (len(loaded.sessions), loaded.serial, loaded.checks.count) == (5, 270, 11)
+    check_invariants(loaded)
+    assert digest(load(dump(loaded))) == digest(loaded)
+
+
+def without_refusal_messages(catalog: Catalog) -> Catalog:
+    """Return a copy in which the cached refusals have a code but no message."""
+
+    def strip(value: Any) -> Any:
+        return Refused(value.code, "") if isinstance(value, Refused) else value
+
+    stripped = load(dump(catalog))
+    stripped.origins = Origins()
+    for client, window in catalog.origins.windows():
+        stripped.origins.restore_window(client, list(map(strip, window)))
+    for (client, seq), (_, packed) in catalog.origins.bulk():
+        outcomes = msgspec.msgpack.decode(packed, type=list[Outcome])
+        stripped.origins.restore_bulk(client, seq, list(map(strip, outcomes)))
+    return stripped
+
+
+def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> None:
+    """The 160 entries date from commit b91fbe0. They cover every command and most refusals.
+
+    The wording of a refusal may change between releases, so only its code is compared. The last
+    field of a check, ``registered_from``, was added later and is empty here.
+    """
+    entries = msgspec.msgpack.decode((DATA / "entries.bin").read_bytes(), type=list[LogBatch])
+    catalog, found = Catalog(version=V1), blake2b(digest_size=16)
+
+    for index, batch in enumerate(entries, 1):
+        apply_entry(catalog, index, batch)
+        found.update(digest(without_refusal_messages(catalog)))
+
+    assert found.hexdigest() == "9c862a27a49125345ad0eb33a9297946"
+
+
+@pytest.mark.parametrize(
+    ("payloads", "message"),
+    [
+        ([], "empty"),
+        ([[1, []]], "header is missing"),
+        ([[2, "orders", 1, None, [], [RECORD]], HEAD], "header is missing"),
+        ([HEAD, HEAD], "second"),
+        ([HEAD, [2, "orders", 1, None, [], []]], "its header declares"),
+        ([HEAD, [2, "orders", 1, None, [], [HELD]]], "session 's-1'"),
+        ([HEAD, [2, "orders", 1, None, ["i-1"], [RECORD]]], "orphans"),
+        ([HEAD, [2, "orders", 1, None, [], [ORPHAN]]], "not listed"),
+        ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be decoded"),
+        ([HEAD, [7]], "cannot be decoded"),
+        (
+            [CHECKED, [2, "orders", 1, None, [], [RECORD]]],
+            "0 check and node rows, but its header declares 1",
+        ),
+        (
+            [HEAD, [2, "orders", 1, None, [], [RECORD]], ROW],
+            "1 check and node rows, but its header declares 0",
+        ),
+        ([CHECKED, [2, "orders", 1, None, [], [RECORD]], LOST], "missing"),
+        ([HEAD, [3, [["c-1", []]]]], "0 fields"),
+        ([HEAD, [3, [["c-1", [1, 1]]]]], "2 fields"),
+        ([HEAD, [3, [["c-1", [1, 1, 1]]]]], "its header declares"),
+        ([HEAD, "nonsense"], "cannot be decoded"),
+        ([KEYED, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
+        ([HEAD, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
+        (
+            [KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]],
+            "counts of keys and keyspace rows are",
+        ),
+        ([KEYED, KEYSPACE, KEYSPACE], "second keyspace"),
+        ([KEYED, [17, []]], "precedes the keyspace header"),
+        ([KEYED, [18, [], [], []]], "precedes the keyspace header"),
+        ([KEYED, KEYSPACE, [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]], "missing lock session 'h-1'"),
+    ],
+)
+def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
+    payloads: list[object], message: str
+) -> None:
+    with pytest.raises(CorruptData, match=message):
+        load(framed(*payloads))
+
+
+@pytest.mark.parametrize(("cluster_version", "written"), [(V1, 7), (NEWEST, 8)])
+def test_the_cluster_version_selects_the_format(cluster_version: int, written: int) -> None:
+    (chunk,) = dump(Catalog(version=cluster_version))
+
+    assert b"waypost catalog" + bytes([written]) in chunk
+    assert load([chunk]).version == cluster_version
+
+
+def test_a_snapshot_of_an_unsupported_cluster_version_is_refused() -> None:
+    with pytest.raises(CorruptData, match="Upgrade Waypost"):
+        load(dump(Catalog(version=NEWEST + 1)))
+
+
+@pytest.mark.parametrize("head", [[0, "waypost catalog", 9, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
+def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
+    with pytest.raises(CorruptData, match="Use the release that wrote it"):
+        load(framed(head))
+
+
+def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:
+    def endless() -> Iterator[bytes]:
+        yield b"\xff\xff\xff\xff\x00\x00\x00\x00"
+        raise AssertionError("it reads on")
+
+    with pytest.raises(CorruptData, match="declares 4294967295 bytes"):
+        load(endless())
+
+
+# Digests
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda feed: feed.one(SetHealth("orders", "i-1", "passing", "x")),
+        lambda feed: feed.one(Attach("s-2", "n-1", 1, 1)),
+        lambda feed: feed.one(Suspect("s-1", 1)),
+        lambda feed: feed.one(PutCheck("orders", "i-1", "", Check("c", kind="manual"))),
+        lambda feed: feed.one(PutCheck("", "", "m-1", Check("c", kind="manual"))),
+        lambda feed: feed.one(PutNode(NodeEntry("m-1"))),
+        lambda feed: feed.apply(),
+        lambda feed: apply_entry(feed.catalog, feed.catalog.revision + 1, LogBatch(10**6, [])),
+        lambda feed: apply_entry(
+            feed.catalog, feed.catalog.revision + 1, LogBatch(0, [[]], [Origin("c-1", 1)])
+        ),
+    ],
+)
+def test_a_digest_tells_every_difference(change: Callable[[Feed], object]) -> None:
+    feed = Feed()
+    feed.attach()
+    feed.one(Register(instance(), "s-1"))
+    before = digest(feed.catalog)
+
+    change(feed)
+
+    assert digest(feed.catalog) != before
+    assert len(before) == 16

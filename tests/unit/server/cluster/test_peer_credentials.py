@@ -1,0 +1,140 @@
+"""Nodes authenticate with the cluster secret, and reveal nothing to unauthenticated peers."""
+
+import asyncio
+import ssl
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.unit.server.cluster.nodes import World, scenario
+from waypost._protocol import wire
+from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
+    BOOTSTRAP,
+    BOOTSTRAP_RESPONSE,
+    PEER_HELLO,
+    PEER_VERSION,
+    PEER_WELCOME,
+    BootstrapRequest,
+    PeerHello,
+)
+
+
+def secret(world: World) -> dict[str, object]:
+    """How each node is started: the same for all of them."""
+    file = world.directory / "secret"
+    if not file.exists():
+        file.write_text(generate_cluster_secret())
+    members = {name: world.line[name] for name in "abc"}
+    return {"initial_cluster": members, "secret_file": str(file)}
+
+
+async def send_first_frame(
+    address: str, kind: int, body: bytes, tls: ssl.SSLContext | None = None
+) -> tuple[int, bytes]:
+    """What a node answers to a stranger's first frame."""
+    host, _, port = address.rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
+    frames = FrameReader(1 << 20)
+    try:
+        writer.write(encode_frame(kind, 1, body))
+        async with asyncio.timeout(10):
+            while data := await reader.read(1 << 16):
+                for reported, _, content in frames.feed(data):
+                    return reported, bytes(content)
+        raise AssertionError("no answer")
+    finally:
+        writer.close()
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_secret(
+    tmp_path: Path, is_secured: bool
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", "b", "c", **(secret(world) if is_secured else {}))
+        await world.register("a", "before")
+        node = world.up["a"].node
+        assert node.peers is not None
+        request = BootstrapRequest(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
+        found = await send_first_frame(world.line["a"], BOOTSTRAP, peer_frames.encode(request))
+        hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
+        welcome = await send_first_frame(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
+
+        if is_secured:
+            for kind, body in (found, welcome):
+                assert kind == wire.FAULT
+                assert "--secret-file" in wire.decode_fault(body).message
+        else:
+            assert (found[0], welcome[0]) == (BOOTSTRAP_RESPONSE, PEER_WELCOME)
+        await world.register("b", "after")
+
+
+async def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", "b", "c", **secret(world))
+        await world.register("a", "before")
+        await world.up.pop("c").stop()
+        (tmp_path / "c").rename(tmp_path / "lost")
+
+        await world.start("c", **secret(world))
+
+        await world.until_they_vote("abc")
+        await world.holds_all("c")
+
+
+async def test_cluster_secret_does_not_allow_impersonating_another_member(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
+        started = secret(world)
+        await world.start("a", "b", "c", **started)
+        keys = NodeKeys("", "c")
+        keys.use(read_cluster_secret(str(started["secret_file"])))
+        node = world.up["a"].node
+        nid = next(
+            member.nid for member in (await world.request("status")).members if member.name == "c"
+        )
+
+        hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")
+        kind, body = await send_first_frame(
+            world.line["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
+        )
+
+        assert kind == wire.FAULT
+        assert "does not match the key of node" in wire.decode_fault(body).message
+        await world.register("b", "after")
+
+
+async def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_that_proves_itself(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", "b", "c", **secret(world))
+        fingerprint = world.up["a"].node.fingerprint
+        address = f"{world.line['a']}#{fingerprint}"
+        async with (
+            waypost.connect(address, cache_dir=None) as registry,
+            registry.register("web", port=8000),
+        ):
+            await world.up.pop("a").stop()
+
+            found = await registry.resolve("web", consistency="linearizable")
+
+            assert [each.port for each in found.instances] == [8000]
+
+
+async def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", "b", "c", **secret(world))
+
+        def use() -> int:
+            address = f"{world.line['b']}#{world.up['b'].node.fingerprint}"
+            with waypost.connect(address, cache_dir=None) as registry:
+                return len(registry.services().services)
+
+        assert await asyncio.to_thread(use) == 0

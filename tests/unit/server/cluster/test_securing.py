@@ -1,0 +1,100 @@
+"""A registry that is configured to be secure accepts no request until it has been secured."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.unit.server.cluster.nodes import scenario
+from waypost._client.admin import request_access
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessRequest
+from waypost._server.cluster.restore import restore
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.transport.operator_socket import operator_connection_string
+from waypost.errors import Invalid, Unauthenticated, Unavailable
+
+ALLOW_INTRUDER = AccessRequest(
+    "allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32))
+)
+
+
+async def try_unauthenticated(address: str) -> None:
+    """Keep asking to become an admin; raises the refusal that is final."""
+    while True:
+        try:
+            await request_access(address, ALLOW_INTRUDER)
+        except Unauthenticated:
+            raise
+        except Unavailable:
+            await asyncio.sleep(0)
+        else:
+            raise AssertionError("a stranger has become an admin")
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
+    tmp_path: Path, names: str
+) -> None:
+    async with scenario(tmp_path) as world:
+        file = tmp_path / "secret"
+        file.write_text(generate_cluster_secret())
+        unauthenticated_clients = [
+            asyncio.create_task(try_unauthenticated(world.line[n])) for n in names
+        ]
+        members = {name: world.line[name] for name in names} if len(names) > 1 else {}
+        await world.start(
+            *names, initial_cluster=members, secret_file=str(file), must_be_secured=True
+        )
+
+        for unauthenticated in unauthenticated_clients:
+            with pytest.raises(Unauthenticated):
+                await unauthenticated
+        operator = await asyncio.to_thread(operator_connection_string, tmp_path / "a")
+        state = await request_access(operator, AccessRequest("list"))
+        assert state.is_enforced
+        assert [each.name for each in state.identities] == ["dns"]  # which has no token
+
+
+async def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", initial_cluster={})
+        await world.register("a", "before")
+        await world.stop()
+
+        with pytest.raises(Invalid, match="--insecure"):
+            await world.start("a", must_be_secured=True)
+
+        await world.start("a", initial_cluster={})
+        await world.holds_all("a")
+
+
+async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", initial_cluster={})
+        node = world.up["a"].node
+        node.startup = node.startup._replace(waits_until_secured=True)
+
+        with pytest.raises(Unavailable, match="until the registry is secured"):
+            await request_access(world.line["a"], ALLOW_INTRUDER)
+
+        node.mark_secured()
+        state = await request_access(world.line["a"], ALLOW_INTRUDER)
+        assert state.identities, "until then the registry was there for the taking"
+
+
+async def test_restored_registry_stays_secured_and_keeps_given_secret(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", initial_cluster={}, must_be_secured=True)
+        _, chunks = await world.up["a"].registry.backup("linearizable")
+        (tmp_path / "backup").write_bytes(b"".join(chunks))
+        secret = (tmp_path / "a" / "keys" / "cluster-secret").read_text()
+
+        restore(tmp_path / "backup", tmp_path / "b", name="b", secret=secret)
+        restore(tmp_path / "backup", tmp_path / "c", name="c")
+
+        secrets = [(tmp_path / name / "keys" / "cluster-secret").read_text() for name in "abc"]
+        assert secrets[0] == secrets[1] != secrets[2]
+        await world.start("b", initial_cluster={}, must_be_secured=True)

@@ -1,0 +1,522 @@
+"""Tests for trust rules, and for logins with a JWT."""
+
+import asyncio
+import contextlib
+import json
+import threading
+import time
+from collections.abc import AsyncIterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import httpx2
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from jwt.algorithms import ECAlgorithm, RSAAlgorithm
+from msgspec.structs import replace
+
+import waypost
+from tests.system.security.secured import (
+    administer,
+    allow,
+    bearer,
+    connected,
+    connection_string_for,
+)
+from tests.unit.server.api.native.world import until
+from tests.unit.server.catalog.feed import Feed
+from tests.unit.server.cluster.nodes import scenario
+from waypost._client.admin import read_status, request_access
+from waypost._protocol import wire
+from waypost._protocol.commands import DropTrustRule, ExpireCredentials, LogIn, PutTrustRule
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.trust_rules import TrustRule, match_subject, validate_trust_rule
+from waypost._server.app import Server
+from waypost._server.catalog import identities
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.tables.identities import IdentityTable
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+from waypost._server.features.access import issuers, trusted_issuers, workload_logins
+from waypost._server.features.access.workload_logins import WorkloadLogins
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.sessions import liveness
+from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable
+
+KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+RULE = TrustRule(
+    "prod", "https://127.0.0.1:1", "waypost", "shop:{name}", Grants(("{name}",), ("*",))
+)
+
+
+def signed(key: Any = KEY, algorithm: str = "ES256", **changes: Any) -> str:
+    claims = {"iss": RULE.issuer, "aud": "waypost", "sub": "shop:orders", "exp": time.time() + 600}
+    return jwt.encode({k: v for k, v in (claims | changes).items() if v}, key, algorithm)
+
+
+def jwks(key: ec.EllipticCurvePrivateKey) -> str:
+    symmetric = {"kty": "oct", "k": "c3Nz" * 11}
+    return json.dumps({"keys": [symmetric, json.loads(ECAlgorithm.to_jwk(key.public_key()))]})
+
+
+@pytest.fixture
+def rule(tmp_path: Path) -> TrustRule:
+    (tmp_path / "jwks").write_text(jwks(KEY))
+    return replace(RULE, jwks_file=str(tmp_path / "jwks"))
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Server]:
+    (tmp_path / "secret").write_text(generate_cluster_secret())
+    config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
+    server = Server(ServerConfig(native_port=0, http_port=0, node=config))
+    await server.start()
+    await administer(server, "secure")
+    await administer(server, "enforce")
+    yield server
+    await server.stop()
+
+
+def with_jwt(node: Server, file: Path, text: str) -> str:
+    file.write_text(text)
+    return connection_string_for(node, f"jwt:{file}")
+
+
+async def log_in(node: Server, text: str) -> wire.LoginToken:
+    async with connected(node) as peer:
+        body = await peer.receive(wire.PIECE, peer.request(wire.LOGIN, text))
+    return wire.decode_login_token(body)
+
+
+async def test_workload_registers_its_own_name_and_renews_on_its_connection(
+    node: Server, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await administer(node, "trust", rule=rule)
+    monkeypatch.setattr("waypost._client.login.random", lambda: -2.0)  # Renew as often as possible.
+    shared_token = WorkloadLogins._shared_token
+    async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+        with pytest.raises(Denied, match="trust rule 'prod'"):
+            await registry.register("pay", host="127.0.0.1", port=80, wait=True)
+        (principal,) = (
+            each.principal
+            for each in node.node.connection_tracker.present
+            if each.principal is not None and each.principal.identity.name == "orders@prod"
+        )
+        later_ms = principal.until_ms + rule.lifetime_ms
+
+        monkeypatch.setattr(
+            WorkloadLogins, "_shared_token", lambda a, b, c, _: shared_token(a, b, c, later_ms)
+        )
+        await until(lambda: principal.until_ms > later_ms, 30)
+
+        await registry.register("orders", host="127.0.0.2", port=80, wait=True)
+        assert node.node.tokens_left_ms() == {}
+    assert node.node.audit_trail is not None
+    assert b'"subject":"shop:orders"' in b"".join(node.node.audit_trail.lines(""))
+
+
+async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
+    await administer(node, "trust", rule=rule)
+    for text in (
+        signed(exp=time.time() - 60),
+        signed(exp=None),
+        signed(nbf=time.time() + 600),
+        signed(aud="vault"),
+        signed(aud=None),
+        signed(iss=RULE.issuer[:-1]),
+        signed(sub="shop:*"),
+        signed(None, "none"),
+        signed(b"s" * 33, "HS256"),
+        signed(OTHER_KEY),
+        "not a JWT",
+    ):
+        with pytest.raises(Unauthenticated):
+            await read_status(with_jwt(node, tmp_path / "jwt", text))
+    assert not node.node.catalog.identities.by_name
+    await read_status(with_jwt(node, tmp_path / "jwt", signed()))
+
+
+async def test_replicas_share_a_token_that_ends_with_its_rule(
+    node: Server, rule: TrustRule
+) -> None:
+    await administer(node, "trust", rule=rule)
+    issued = await asyncio.gather(*(log_in(node, signed()) for _ in range(6)))
+    table = node.node.catalog.identities
+    assert len(table.by_token_hash) <= 2  # A period may end between two logins.
+    assert issued[0].left_ms <= rule.lifetime_ms
+    assert (await log_in(node, signed(sub="shop:pay"))).token != issued[0].token
+    assert load(dump(node.node.catalog)).identities.rules == table.rules
+    assert (await administer(node, "list")).rules == [rule]
+
+    await administer(node, "distrust", "prod")
+
+    assert not table.by_name
+    with pytest.raises(Unauthenticated):
+        await read_status(connection_string_for(node, issued[0].token))
+
+
+async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=replace(rule, subject="shop:{name}:{any}"))
+    url = f"http://{node.addresses['http']}/v1/"
+    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+
+        async def login(subject: str) -> httpx2.Response:
+            return await http.post("acl/login", json={"BearerToken": signed(sub=subject)})
+
+        assert (await login("shop:orders:a:b")).status_code == 403
+        assert (await http.post("acl/login", content=b"{")).status_code == 400
+        one, other = [(await login("shop:orders:Task.1")).json()["SecretID"] for _ in range(2)]
+        for name, status in ("orders", 200), ("pay", 403):
+            path, body = "agent/service/register", {"Name": name}
+            assert (await http.put(path, json=body, headers=bearer(one))).status_code == status
+        static = await allow(node, "pay")
+        assert (await http.post("acl/logout", headers=bearer(static))).status_code == 403
+
+        assert (await http.post("acl/logout", headers=bearer(one))).status_code == 200
+
+        await until(lambda: sha256_of(one) not in node.node.catalog.identities.by_token_hash, 30)
+        assert (await http.get("acl/token/self", headers=bearer(one))).status_code == 403
+        assert (await http.get("acl/token/self", headers=bearer(other))).json()["SecretID"] == other
+
+
+async def test_revoked_token_is_never_issued_again(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    tokens = [(await log_in(node, signed())).token]
+
+    await administer(node, "revoke", "orders@prod")
+    await administer(node, "trust", rule=rule)
+    tokens.append((await log_in(node, signed())).token)
+    await administer(node, "distrust", "prod")
+    await administer(node, "trust", rule=rule)
+    tokens.append((await log_in(node, signed())).token)
+
+    assert len(set(tokens)) == 3
+
+
+async def test_one_login_cannot_end_the_tokens_of_others(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(identities, "WORKLOAD_TOKENS_MAX", 1)
+    await administer(node, "trust", rule=rule)
+    shared = bearer((await log_in(node, signed())).token)
+    url = f"http://{node.addresses['http']}/v1/"
+    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+        assert (await http.post("acl/logout", headers=shared)).status_code == 403
+        with mock.patch.object(node.registry.workload_logins, "_write_as_node") as write:
+            refusal = await http.post("acl/login", json={"BearerToken": signed()})
+        assert "already has" in refusal.text
+        write.assert_not_called()  # No quota limits these writes.
+        assert (await http.get("acl/token/self", headers=shared)).status_code == 200
+
+
+def login_problems(node: Server) -> list[str]:
+    return [each.severity for each in node.node.problems.current() if each.kind == "LoginFailing"]
+
+
+@pytest.mark.parametrize("content", [b"private\xff\xfe", b'"private"', b'{"keys": []}'])
+async def test_invalid_key_file_is_reported_but_not_quoted(rule: TrustRule, content: bytes) -> None:
+    await asyncio.to_thread(Path(rule.jwks_file).write_bytes, content)
+    issuer = issuers.Issuer(rule, lambda: 0)
+
+    await asyncio.wait([issuer.fetch()])
+
+    assert issuer.failure
+    assert "private" not in issuer.failure
+
+
+@pytest.mark.parametrize("field", ["jwks_file", "ca_file"])
+@pytest.mark.parametrize("content", [None, "-----BEGIN PUBLIC KEY-----"])
+async def test_unusable_file_is_named(
+    rule: TrustRule, tmp_path: Path, field: str, content: str | None
+) -> None:
+    file = tmp_path / "unusable"
+    if content:
+        file.write_text(content)
+    files = {"jwks_file": "", field: str(file)}
+    issuer = issuers.Issuer(replace(rule, **files), lambda: 0)
+
+    await asyncio.wait([issuer.fetch()])
+
+    assert str(file) in issuer.failure
+
+
+async def test_stuck_fetch_is_reported(rule: TrustRule) -> None:
+    now_ns = 0
+    issuer = issuers.Issuer(rule, lambda: now_ns)
+    fetch = issuer.fetch()
+    assert not issuer.failure
+
+    now_ns += issuers.STUCK_S * 10**9
+
+    assert "no response" in issuer.failure
+    await asyncio.wait([fetch])  # Unlike await, this lets the callbacks of a finished fetch run.
+    assert not issuer.failure
+
+
+async def test_missing_keys_are_a_problem_before_any_login(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(issuers, "RETRY_NS", 0)
+    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 0)
+    file = Path(rule.jwks_file)
+    await asyncio.to_thread(file.unlink)
+
+    assert "No such file" in (await administer(node, "trust", rule=rule)).keys_failure
+    assert login_problems(node) == ["error"]
+    node.registry.workload_logins.issuers._issuers.clear()  # Other nodes start without an issuer.
+    await until(lambda: login_problems(node) == ["error"], 30)
+
+    await asyncio.to_thread(file.write_text, jwks(KEY))
+    await until(lambda: not login_problems(node), 30)
+    assert not (await administer(node, "trust", rule=rule)).keys_failure
+
+    monkeypatch.setattr(issuers, "REFRESH_NS", 0)
+    await asyncio.to_thread(file.unlink)
+    await until(lambda: login_problems(node) == ["warning"], 30)
+    await log_in(node, signed())
+    await administer(node, "distrust", "prod")
+    assert not login_problems(node)
+
+
+async def test_rule_at_its_limit_is_a_problem(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(identities, "_TOKENS_MAX", 2)
+    await administer(node, "trust", rule=rule)
+    assert not login_problems(node)
+
+    await log_in(node, signed())
+
+    assert login_problems(node) == ["warning"]
+
+
+async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRule) -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    for named, accepted in ({}, ["RS256", "RS512", "PS256"]), ({"alg": "RS512"}, ["RS512"]):
+        keys = json.dumps({"keys": [json.loads(RSAAlgorithm.to_jwk(key.public_key())) | named]})
+        await asyncio.to_thread(Path(rule.jwks_file).write_text, keys)
+        issuer, verified = issuers.Issuer(rule, lambda: 0), list[str]()
+        await issuer.fetch()
+        for algorithm in "RS256", "RS512", "PS256":
+            with contextlib.suppress(Unauthenticated):
+                await issuer.verify(signed(key, algorithm), "waypost")
+                verified.append(algorithm)
+        assert verified == accepted
+
+
+async def test_forged_logins_are_throttled_without_blocking_renewals(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 2)
+    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
+    await administer(node, "trust", rule=rule)
+    token = (await log_in(node, signed())).token
+    for error in Unauthenticated, Unauthenticated, Overloaded:
+        with pytest.raises(error):
+            await log_in(node, signed(OTHER_KEY))
+    async with httpx2.AsyncClient(timeout=30, verify=False) as http:
+        url = f"http://{node.addresses['http']}/v1/acl/login"
+        assert (await http.post(url, json={"BearerToken": signed()})).status_code == 429
+
+    async with connected(node, token) as peer:
+        await peer.receive(wire.PIECE, peer.request(wire.LOGIN, signed()))
+    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 0)
+    node.node.tick()
+    await log_in(node, signed())
+
+
+async def test_logins_that_wait_for_keys_are_throttled(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 2)
+    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
+    await administer(node, "trust", rule=rule)
+    monkeypatch.setattr(issuers, "RETRY_NS", 0)  # Each unknown key then waits for a fetch.
+    verify, forged = node.registry.workload_logins.issuers.verify, signed(OTHER_KEY)
+    for _ in range(3):
+        await verify(signed(), "sender")
+
+    errors = await asyncio.gather(
+        *(verify(forged, "sender") for _ in range(4)), return_exceptions=True
+    )
+
+    assert list(map(type, errors)).count(Overloaded) == 2
+
+
+async def test_open_registry_refuses_consul_logins(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    for _ in "mixed", "open":
+        await administer(node, "open")
+    async with httpx2.AsyncClient(timeout=30, verify=False) as http:
+        for path in "login", "logout":
+            url = f"http://{node.addresses['http']}/v1/acl/{path}"
+            response = await http.post(url, json={"BearerToken": signed()})
+            assert response.status_code == 401
+            assert response.text.startswith("ACL support disabled")
+    assert not node.node.catalog.identities.by_name
+
+
+async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> None:
+    viewer = connection_string_for(node, await allow(node, "vic", viewer=True))
+    admin = connection_string_for(node, await allow(node, "ann", admin=True))
+    for server, request in (
+        (viewer, wire.AccessRequest("trust", rule=RULE)),
+        (viewer, wire.AccessRequest("distrust", "prod")),
+        (admin, wire.AccessRequest("trust", rule=replace(RULE, token_file="/secret"))),
+    ):
+        with pytest.raises(Denied):
+            await request_access(server, request)
+    assert (await request_access(admin, wire.AccessRequest("trust", rule=RULE))).rules == [RULE]
+
+
+@pytest.mark.parametrize("name", ["", "*", "a*", "a/b", "a:b", "a.b", "Orders", "a\n", "a" * 64])
+def test_name_matches_one_segment(name: str) -> None:
+    assert match_subject(RULE, f"shop:{name}") is None
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"name": "a@b"},
+        {"issuer": "http://issuer"},
+        {"audience": ""},
+        {"subject": "shop:*"},
+        {"subject": "{name}:{name}"},
+        {"subject": "shop"},
+        {"subject": "shop:{name}-{any}"},
+        {"subject": "{any}.shop:{name}"},
+        {"grants": Grants(admin=True)},
+        {"lifetime_ms": 0},
+        {"jwks_file": "keys"},
+    ],
+)
+def test_unsafe_rule_is_invalid(changes: dict[str, Any]) -> None:
+    with pytest.raises(Invalid):
+        validate_trust_rule(replace(RULE, **changes))
+
+
+def test_jwt_needs_a_fingerprint() -> None:
+    with pytest.raises(Invalid, match="verified registry"):
+        parse_connection_string("jwt:/token@127.0.0.1:8300")
+
+
+async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> None:
+    now_ns, paths, keys = 0, list[str](), [KEY]
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            discovery = json.dumps({"issuer": url, "jwks_uri": f"{url}/keys"})
+            self.send_response(200 if keys else 503)
+            self.end_headers()
+            self.wfile.write((jwks(keys[0]) if self.path == "/keys" else discovery).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        issuer = issuers.Issuer(replace(RULE, issuer=url), lambda: now_ns)
+        old, new = signed(iss=url), signed(OTHER_KEY, iss=url)
+        try:
+            await issuer.fetch()
+            await issuer.verify(old, "waypost")
+            keys[0] = OTHER_KEY
+            # Nomad does not retry a login, so the node's own fetch must not delay the next one.
+            with contextlib.suppress(Unauthenticated):  # The fetch may outlast the login.
+                await issuer.verify(new, "waypost")
+            await until(lambda: issuer._fetching is None, 30)
+            await issuer.verify(new, "waypost")
+            with pytest.raises(Unauthenticated):
+                await issuer.verify(old, "waypost")
+            assert len(paths) == 4  # The second unknown key caused no further fetch.
+            keys.clear()
+            now_ns += issuers.STALE_NS - 1
+            await issuer.verify(new, "waypost")
+            now_ns += 1
+            with pytest.raises(Unavailable):
+                await issuer.verify(new, "waypost")
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "subjects"), [("_TOKENS_MAX", 100, 5), ("IDENTITIES_MAX", 1_100, 200)]
+)
+def test_one_rule_leaves_room_for_the_others(
+    limit: str, value: int, subjects: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(identities, limit, value)
+    feed, hashes = Feed(), (sha256_of(str(number)) for number in range(1_000))
+
+    def accepted(rule_name: str) -> int:
+        feed.apply(PutTrustRule(replace(RULE, name=rule_name)))
+        rule = feed.catalog.identities.rules[rule_name]
+        names = (f"s{number % subjects}@{rule_name}" for number in range(200))
+        logins = [LogIn(name, "", rule, Grants(), next(hashes), 2**50, "") for name in names]
+        return feed.apply(*logins).count(0)
+
+    assert [accepted("greedy"), accepted("other")] == [50, 25]
+    assert load(dump(feed.catalog)).identities.tokens_by_rule == {"greedy": 50, "other": 25}
+    feed.apply(DropTrustRule("greedy"), DropTrustRule("other"))
+    assert not feed.catalog.identities.identities_by_rule
+    assert accepted("greedy") == 50
+
+
+def test_tokens_that_expire_together_are_counted_once() -> None:
+    feed = Feed()
+    feed.apply(PutTrustRule(RULE))
+    rule = feed.catalog.identities.rules[RULE.name]
+    feed.apply(*(LogIn(f"{n}@prod", "", rule, Grants(), sha256_of(n), 1, "") for n in "abc"))
+
+    with mock.patch.object(IdentityTable, "recount") as recount:
+        assert feed.one(ExpireCredentials()) == 3
+
+    recount.assert_called_once()
+
+
+async def test_workload_outlives_its_token_without_a_quorum(
+    rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 600_000)
+    monkeypatch.setattr(workload_logins, "RENEWAL_GRACE_MS", 1_000)  # Clients then renew often.
+    (secret := tmp_path / "secret").write_text(generate_cluster_secret())
+    async with scenario(tmp_path) as world:
+        members = {name: world.line[name] for name in "ab"}
+        await world.start("a", "b", initial_cluster=members, secret_file=str(secret))
+        server = world.up["a"]
+        node = server.node
+        await until(lambda: node.is_ready()[0], 30)
+        await administer(server, "secure")
+        await administer(server, "trust", rule=rule)
+        old = (await log_in(server, signed())).token
+        await world.up.pop("b").stop()
+        await until(lambda: node.is_cut_off, 30)
+        later_ms = node.writes.cluster_ms(node.clock()) + 2 * rule.lifetime_ms
+        node.writes.cluster_clock.follow(later_ms, node.clock())
+
+        await read_status(connection_string_for(server, old))
+        with pytest.raises(Unauthenticated):
+            await read_status(with_jwt(server, tmp_path / "jwt", signed(OTHER_KEY)))
+        workload = with_jwt(server, tmp_path / "jwt", signed())
+        async with waypost.connect(workload) as registry, connected(server, old) as idle:
+            hang_up = asyncio.create_task(idle.fault(0))
+            await registry.services()
+            principals = [each.principal for each in node.connection_tracker.present]
+
+            await world.start("b", initial_cluster=members, secret_file=str(secret))
+            await until(lambda: any(s.node._liveness._ended_ns for s in world.up.values()), 30)
+            await until(lambda: any(p and p.until_ms > later_ms for p in principals), 30)
+            await administer(server, "list")
+            assert not hang_up.done()
+            with pytest.raises(Unauthenticated, match="expired"):
+                await read_status(connection_string_for(server, old))
+
+            monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 0)
+            for each in world.up.values():
+                each.node._liveness._renewals_until_ns = 0
+            assert (await hang_up).code == Unauthenticated.code
+            await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -1,0 +1,511 @@
+"""Tests for a single probe against healthy and misbehaving targets."""
+
+import asyncio
+import time
+from base64 import b64encode
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.unit.server.features.checks.servers import (
+    Conduct,
+    Target,
+    floods,
+    hangs,
+    ok,
+    responds_with,
+    target,
+)
+from waypost._client.host_names import HostNames
+from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
+from waypost._server.features.checks import grpc_probe, http_probe
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
+from waypost._server.transport.dialer import Dialer
+
+
+async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) -> ProbeResult:
+    async with target(conduct) as there:
+        check = Check(
+            "c",
+            kind=fields.pop("kind", "http"),
+            target=fields.pop("target", "http://127.0.0.1:{}/health").format(there.port),
+            timeout_ms=timeout_ms,
+            **fields,
+        )
+        return await Probes(Dialer()).probe(check)
+
+
+@pytest.mark.parametrize(
+    ("status", "found"),
+    [
+        ("200 OK", "passing"),
+        ("204 No Content", "passing"),
+        ("299 Fine", "passing"),
+        ("301 Moved Permanently", "critical"),
+        ("302 Found\r\nLocation: ftp://127.0.0.1/", "critical"),
+        ("404 Not Found", "critical"),
+        ("429 Too Many Requests", "warning"),
+        ("500 Internal Server Error", "critical"),
+        ("503", "critical"),
+    ],
+)
+async def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
+    output = await probed(ok(b"words", status))
+
+    assert output.status == found
+    assert f": {status[:3]}" in output.output
+
+
+def moved(there: Target, **responses: str) -> Conduct:
+    """Answer each path with a status, or with a status and the target of a redirect."""
+
+    async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        there.requests.append(await reader.readuntil(b"\r\n\r\n"))
+        path = there.requests[-1].split()[1].decode()
+        code, _, place = responses[path.strip("/")].partition(" ")
+        location = f"Location: {place.format(there.port)}\r\n" if place else ""
+        writer.write(f"HTTP/1.1 {code} X\r\n{location}Content-Length: 0\r\n\r\n".encode())
+        await writer.drain()
+
+    return conduct
+
+
+async def redirected(
+    responses: dict[str, str], dialer: Dialer | None = None, **fields: Any
+) -> tuple[ProbeResult, list[bytes]]:
+    async with target(hangs) as there:
+        there.conduct = moved(there, **responses)
+        url = f"http://127.0.0.1:{there.port}/health"
+        check = Check("c", kind="http", target=url, timeout_ms=5_000, **fields)
+        return await Probes(dialer or Dialer()).probe(check), there.requests
+
+
+@pytest.mark.parametrize("place", ["/well/", "well/", "http://127.0.0.1:{}/well/#part"])
+async def test_a_redirect_is_followed_unless_the_check_says_not_to(place: str) -> None:
+    responses = {"health": f"301 {place}", "well": "200"}
+
+    found, requests = await redirected(responses)
+    assert (found.status, len(requests)) == ("passing", 2)
+    assert "/well/: 200" in found.output
+
+    found, requests = await redirected(responses, follow_redirects=False)
+    assert (found.status, len(requests)) == ("critical", 1)
+    assert "301 X Location: " in found.output
+
+
+async def test_a_redirect_leads_to_no_address_that_may_not_be_probed() -> None:
+    for place in ("http://169.254.169.254/latest/", "//127.0.0.2:{}/well"):
+        dialer = Dialer(AllowedAddresses(["127.0.0.1"]))
+        found, requests = await redirected({"health": f"307 {place}", "well": "200"}, dialer=dialer)
+        assert (found.status, len(requests)) == ("critical", 1)
+        assert "this node may not connect" in found.output
+
+
+async def test_redirects_in_a_circle_end() -> None:
+    found, requests = await redirected({"health": "302 /health"})
+
+    assert (found.status, len(requests)) == ("critical", 11)
+    assert "redirected more than 10 times" in found.output
+
+
+@pytest.mark.parametrize(
+    ("code", "method", "then"),
+    [(302, "POST", "GET"), (303, "PUT", "GET"), (307, "POST", "POST"), (301, "HEAD", "HEAD")],
+)
+async def test_method_after_a_redirect_follows_rfc_9110(code: int, method: str, then: str) -> None:
+    _, requests = await redirected({"health": f"{code} /well", "well": "200"}, method=method)
+
+    assert [each.split()[0].decode() for each in requests] == [method, then]
+
+
+async def test_another_host_gets_no_credentials_of_the_first() -> None:
+    headers = {"Authorization": "Bearer t", "Host": "shop.example", "X-Api-Key": "k-1"}
+    fields = {"headers": headers | {"Accept": "text/plain"}, "method": "POST", "body": "k-2"}
+    for place, has_them in (("/well", True), ("http://localhost:{}/well", False)):
+        _, requests = await redirected({"health": f"307 {place}", "well": "200"}, **fields)
+        assert b"accept: text/plain" in requests[1]
+        for secret in (b"Bearer t", b"shop.example", b"k-1", b"content-length: 3"):
+            assert (secret in requests[1]) is has_them
+
+
+async def test_another_port_gets_no_credentials() -> None:
+    async with target(hangs) as other:
+        other.conduct = moved(other, well="200")
+        responses = {"health": f"302 http://127.0.0.1:{other.port}/well"}
+        found, _ = await redirected(responses, headers={"Authorization": "Bearer t"})
+
+    assert found.status == "passing"
+    assert b"Bearer t" not in other.requests[0]
+
+
+@pytest.mark.parametrize("place", ["http://[/", "http://127.0.0.1:x/"])
+async def test_malformed_redirect_is_not_followed(place: str) -> None:
+    found, requests = await redirected({"health": f"302 {place}"})
+
+    assert (found.status, len(requests)) == ("critical", 1)
+    assert "302 X Location: " in found.output
+
+
+@pytest.mark.parametrize("registered_from", [ANYWHERE, "127.0.0.9"], ids=["admin", "local client"])
+async def test_redirect_does_not_inherit_the_rights_of_the_registrant(registered_from: str) -> None:
+    dialer = Dialer(AllowedAddresses(own_host="127.0.0.9"))
+
+    for host, status in (("127.0.0.1", "passing"), ("127.0.0.2", "critical")):
+        responses = {"health": f"302 http://{host}:{{}}/well", "well": "200"}
+        found, _ = await redirected(responses, dialer, registered_from=registered_from)
+        assert found.status == status
+    assert "may not connect to 127.0.0.2 for a redirect from 127.0.0.1" in found.output
+
+
+class ScriptedNames(HostNames):
+    """Resolves ``shop.invalid`` to the next of the given addresses."""
+
+    def __init__(self, *addresses: str) -> None:
+        super().__init__()
+        self._next = iter(addresses)
+
+    async def resolve(self, host: str) -> list[str]:
+        return [next(self._next)] if host == "shop.invalid" else await super().resolve(host)
+
+
+class SlowNames(HostNames):
+    """Takes longer than any timeout to resolve a name that was not loaded in advance."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loaded: set[str] = set()
+
+    async def load(self, host: str) -> bool:
+        self._loaded.add(host)
+        return True
+
+    async def resolve(self, host: str) -> list[str]:
+        if host not in self._loaded:
+            await asyncio.Event().wait()
+        return ["127.0.0.1"]
+
+
+async def test_lookup_after_a_redirect_does_not_count_toward_the_timeout() -> None:
+    dialer = Dialer()
+    dialer._names = SlowNames()
+
+    found, _ = await redirected({"health": "302 //shop.invalid:{}/well", "well": "200"}, dialer)
+
+    assert found.status == "passing"
+
+
+async def test_name_is_resolved_once_per_probe() -> None:
+    dialer = Dialer()
+    dialer._names = ScriptedNames("127.0.0.1", "127.0.0.2")
+    async with target(hangs) as there:
+        there.conduct = moved(there, health="302 /well", well="200")
+        check = Check("c", kind="http", target=f"http://shop.invalid:{there.port}/health")
+
+        assert (await Probes(dialer).probe(check)).status == "passing"
+
+
+@pytest.mark.parametrize("kind", DIALLED_KINDS)
+async def test_admin_check_does_not_follow_a_name_to_loopback(kind: Any) -> None:
+    dialer = Dialer(AllowedAddresses(own_host="127.0.0.9"))
+    dialer._names = ScriptedNames("127.0.0.1")
+    for host, is_forbidden in (("shop.invalid", True), ("localhost", False), ("127.0.0.1", False)):
+        address = f"http://{host}:1/" if kind == "http" else f"{host}:1"
+        check = Check("c", kind=kind, target=address, registered_from=ANYWHERE)
+
+        assert (await Probes(dialer).probe(check)).is_forbidden is is_forbidden
+
+
+async def test_the_body_is_shown_up_to_four_kib() -> None:
+    output = await probed(ok(b"x" * 100_000))
+
+    assert output.status == "passing"
+    assert output.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
+
+
+async def test_a_body_in_chunks_is_shown_without_their_sizes() -> None:
+    head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+    output = await probed(
+        responds_with(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True)
+    )
+
+    assert output.output.endswith("200 OK Output: abcdefg")
+
+
+async def test_an_answer_without_a_length_ends_with_its_connection() -> None:
+    output = await probed(responds_with(b"HTTP/1.0 200 OK\n\nfine"))
+
+    assert (output.status, output.output[-12:]) == ("passing", "Output: fine")
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"HTTP/1.1 200\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 204 No Content\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nConnection: Upgrade\r\nUpgrade: h2c\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 500 Oh\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnot chunked",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nTrailer: " + b"x" * 30_000,
+    ],
+    ids=["no reason", "no body", "two lengths", "upgrade", "two responses", "bad chunk", "trailer"],
+)
+def test_unusual_response_passes_without_waiting_for_close(response: bytes) -> None:
+    for size in (1, len(response)):
+        reader = http_probe.HttpResponseReader(Check("c", kind="http"))
+        results = (reader.feed(response[at : at + size]) for at in range(0, len(response), size))
+        assert next(filter(None, results)).status == "passing"
+
+
+def test_response_to_head_request_has_no_body() -> None:
+    reader = http_probe.HttpResponseReader(Check("c", kind="http", method="HEAD"))
+    result = reader.feed(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
+    assert result is not None
+    assert result.status == "passing"
+
+
+async def test_informational_answers_are_not_the_answer() -> None:
+    output = await probed(
+        responds_with(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n")
+    )
+
+    assert (output.status, "500 Oh" in output.output) == ("critical", True)
+
+
+@pytest.mark.parametrize(
+    ("conduct", "why"),
+    [
+        (hangs, "timed out after 0.2 s"),
+        (
+            responds_with(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", then_waits=True),
+            "timed out",
+        ),
+        (responds_with(b""), "without a response"),
+        (responds_with(b"SSH-2.0-OpenSSH_9.2\r\n"), "not HTTP/1"),
+        (responds_with(b"HTTP/2 200\r\n\r\n"), "not HTTP/1"),
+        (floods(b"HTTP/1.1 200 OK\r\n", b"X-Flood: yes\r\n" * 100), "longer than 16 KiB"),
+        (floods(b"", b"HTTP/1.1 100 Continue\r\n\r\n" * 100), "informational"),
+        (floods(b"", b"\0" * 1_000), "not HTTP/1"),
+    ],
+)
+async def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
+    conduct: Conduct, why: str
+) -> None:
+    output = await probed(conduct, timeout_ms=200 if "timed out" in why else 60_000)
+
+    assert output.status == "critical"
+    assert why in output.output
+    assert len(output.output) < 5_000
+    assert output.is_slow == ("timed out" in why)
+
+
+async def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
+    began = time.monotonic()
+    output = await probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000)
+
+    assert output.status == "passing"
+    assert len(output.output) < 5_000
+    assert time.monotonic() - began < 5
+
+
+def test_request_matches_the_check_definition() -> None:
+    check = Check(
+        "c",
+        kind="http",
+        target="http://example.com:8080/a%20b?c=d",
+        method="POST",
+        headers={"Host": "shop.example", "X-Token": "t"},
+        body="é",
+    )
+
+    sent = http_probe.request_of(check)
+
+    head, _, body = sent.partition(b"\r\n\r\n")
+    assert head.splitlines()[0] == b"POST /a%20b?c=d HTTP/1.1"
+    assert sorted(head.splitlines()[1:]) == [
+        b"accept: */*",
+        b"connection: close",
+        b"content-length: 2",
+        b"host: shop.example",
+        b"user-agent: Waypost health check",
+        b"waypost-probe: 1",
+        b"x-token: t",
+    ]
+    assert body == "é".encode()
+
+
+def test_a_password_in_a_url_is_sent_as_basic_authentication_and_shown_to_nobody() -> None:
+    check = Check("c", kind="http", target="http://actuator:s%40fe@10.0.0.1:8080/health")
+
+    sent = http_probe.request_of(check).splitlines()
+    output = http_probe.HttpResponseReader(check).end().output
+
+    assert b"GET /health HTTP/1.1" in sent
+    assert b"host: 10.0.0.1:8080" in sent
+    assert b"authorization: Basic " + b64encode(b"actuator:s@fe") in sent
+    assert "http://actuator:***@10.0.0.1:8080/health" in output
+
+
+@pytest.mark.parametrize(
+    ("url", "line", "host"),
+    [
+        ("HTTP://example.com:/a b?c=d e#f", b"GET /a%20b?c=d%20e HTTP/1.1", b"host: example.com"),
+        (
+            "http://b\u00fccher.example/\u00e4",
+            b"GET /%C3%A4 HTTP/1.1",
+            b"host: xn--bcher-kva.example",
+        ),
+        ("http://:8080/health", b"GET /health HTTP/1.1", b"host: :8080"),
+        ("http://me:p@ss@10.0.0.1/", b"GET / HTTP/1.1", b"host: 10.0.0.1"),
+    ],
+)
+def test_a_url_is_understood_as_go_does(url: str, line: bytes, host: bytes) -> None:
+    check = Check("c", kind="http", target=url)
+    validate_check(check)
+
+    sent = http_probe.request_of(check).splitlines()
+
+    assert (sent[0], sent[1]) == (line, host)
+    assert "ss@" not in http_probe.HttpResponseReader(check).end().output
+
+
+async def test_without_a_host_it_is_the_machine_itself() -> None:
+    assert (await probed(ok(), target="http://:{}/")).status == "passing"
+    assert (await probed(hangs, kind="tcp", target=":{}")).status == "passing"
+
+
+async def test_a_port_that_takes_connections_passes_a_tcp_check() -> None:
+    output = await probed(hangs, kind="tcp", target="127.0.0.1:{}")
+
+    assert (output.status, "Success" in output.output) == ("passing", True)
+
+
+async def test_a_port_that_refuses_is_critical_and_says_so() -> None:
+    async def refused() -> ProbeResult:
+        async with target(hangs) as there:
+            port = there.port
+        await asyncio.sleep(0)
+        return await Probes(Dialer()).probe(Check("c", kind="tcp", target=f"127.0.0.1:{port}"))
+
+    output = await refused()
+    assert (output.status, "connection refused" in output.output) == ("critical", True)
+
+
+@pytest.mark.parametrize("kind", ["http", "tcp"])
+async def test_a_name_that_does_not_exist_is_critical_and_no_accident(kind: Any) -> None:
+    for name in ("no-such-host.invalid", "-..-", "a" * 70 + ".invalid"):
+        at = f"http://{name}:1/" if kind == "http" else f"{name}:1"
+        output = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
+        assert output.status == "critical"
+
+
+async def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
+    async def main() -> tuple[list[ProbeResult], int]:
+        async with target(ok()) as there:
+            probes = Probes(Dialer(AllowedAddresses(["10.0.0.0/8"])))
+            found = [
+                await probes.probe(Check("c", kind="http", target=f"http://{host}:{there.port}/"))
+                for host in ("127.0.0.1", "localhost")
+            ]
+            return found, there.request_count
+
+    found, request = await main()
+    assert [each.status for each in found] == ["critical", "critical"]
+    assert all("may not connect" in each.output for each in found)
+    assert request == 0
+
+
+# gRPC
+
+
+def frames(*given: tuple[int, int, int, bytes]) -> bytes:
+    return b"".join(
+        len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
+        for kind, flags, stream, payload in given
+    )
+
+
+SETTINGS = (4, 0, 0, b"")
+SERVING = (0, 0, 1, b"\0\0\0\0\2\x08\1")
+GRPC = Check("c", kind="grpc", target="10.0.0.1:50051/shop")
+
+
+@pytest.mark.parametrize(
+    ("sent", "status", "why"),
+    [
+        ((SETTINGS, (1, 4, 1, b"\x88"), SERVING), "passing", "SERVING"),
+        ((SETTINGS, (0, 8, 1, b"\3\0\0\0\0\2\x08\1\0\0\0")), "passing", "SERVING"),
+        ((SETTINGS, (0, 0, 1, b"\0\0\0\0\2\x08\2")), "critical", "NOT_SERVING"),
+        ((SETTINGS, (0, 0, 1, b"\0\0\0\0\2\x08\3")), "critical", "SERVICE_UNKNOWN"),
+        ((SETTINGS, (0, 0, 1, b"\0\0\0\0\0")), "critical", "UNKNOWN"),
+        ((SETTINGS, (1, 5, 1, b"\x88")), "critical", "has no health service"),
+        ((SETTINGS, (3, 0, 1, b"\0\0\0\7")), "critical", "RST_STREAM with error 7"),
+        ((SETTINGS, (7, 0, 0, b"\0\0\0\0\0\0\0\1")), "critical", "GOAWAY with error 1"),
+        ((SETTINGS, (0, 0, 1, b"\1\0\0\0\1x")), "critical", "compressed"),
+        (((0, 0, 0, b"HTTP"),), "critical", "not HTTP/2"),
+        ((SETTINGS,) * 100, "critical", "too many frames"),
+    ],
+)
+def test_the_message_of_the_health_service_decides(
+    sent: tuple[tuple[int, int, int, bytes], ...], status: str, why: str
+) -> None:
+    data = frames(*sent)
+    for size in (1, 7, len(data)):
+        response = grpc_probe.GrpcResponseReader(GRPC)
+        found = None
+        for start in range(0, len(data), size):
+            found = found or response.feed(data[start : start + size])
+        assert found is not None
+        assert (found.status, why in found.output) == (status, True)
+
+
+@given(st.binary(max_size=400), st.integers(1, 50))
+def test_no_bytes_break_a_reader(data: bytes, size: int) -> None:
+    for prefix in (b"", b"HTTP/1.1 200 OK\r\n", frames(SETTINGS)):
+        for reader in (
+            grpc_probe.GrpcResponseReader(GRPC),
+            http_probe.HttpResponseReader(Check("c", kind="http")),
+        ):
+            whole = prefix + data
+            found: ProbeResult | None = None
+            for start in range(0, len(whole), size):
+                found = found or reader.feed(whole[start : start + size])
+            assert (found or reader.end()).status in ("passing", "warning", "critical")
+
+
+async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
+    grpcio = pytest.importorskip("grpc")
+    responses = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
+
+    def check(request: bytes, context: Any) -> bytes:
+        if request not in responses:
+            context.abort(grpcio.StatusCode.NOT_FOUND, "unknown service")
+        return responses[request]
+
+    from concurrent.futures import ThreadPoolExecutor
+
+    server = grpcio.server(ThreadPoolExecutor(2))
+    method = grpcio.unary_unary_rpc_method_handler(check)
+    server.add_generic_rpc_handlers(
+        (grpcio.method_handlers_generic_handler("grpc.health.v1.Health", {"Check": method}),)
+    )
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    try:
+        output = {
+            name: (
+                await Probes(Dialer()).probe(
+                    Check("c", kind="grpc", target=f"127.0.0.1:{port}{name}", timeout_ms=5_000)
+                )
+            )
+            for name in ("", "/shop", "/other", "/" + "x" * 129)
+        }
+    finally:
+        server.stop(None).wait()
+    assert output[""].status == output["/" + "x" * 129].status == "passing"
+    assert "NOT_SERVING" in output["/shop"].output
+    assert "does not recognize the service name" in output["/other"].output

@@ -1,0 +1,228 @@
+"""The audit trail records each change exactly once, and is identical on every node."""
+
+import contextlib
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from tests.unit.server.catalog.feed import Feed
+from waypost._protocol.commands import (
+    ActFor,
+    AddCredential,
+    Command,
+    Deregister,
+    LogBatch,
+    OperatorValues,
+    Override,
+    PutIdentity,
+    PutKey,
+    Register,
+    Transact,
+)
+from waypost._protocol.identities import Grants
+from waypost._protocol.json_views import AUDIT_GAPS
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.state import Applied
+from waypost._server.registry.auth import audit_log
+from waypost._server.registry.auth.audit_log import AuditTrail, time_text
+from waypost.model import Instance
+
+BY = ActFor("operator", 0, "http", "10.0.0.7")
+SECRET = b"what nobody else may read"
+WALL_MS = 1_700_000_000_123
+
+
+def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
+    """So many registrations, each in an entry of its own."""
+    feed = Feed()
+    made = []
+    for index in range(1, count + 1):
+        instance = Instance(service="orders", id=f"i{index}", host="10.0.0.1", port=80)
+        batch = LogBatch(1, [[BY, *[Register(instance)] * size]], wall_ms=WALL_MS + index)
+        made.append((index, apply_entry(feed.catalog, index, batch)))
+    return made
+
+
+def audit_lines(directory: Path, since: str = "") -> list[dict[str, Any]]:
+    with contextlib.closing(AuditTrail(str(directory), lambda: WALL_MS)) as trail:
+        return [json.loads(line) for chunk in trail.lines(since) for line in chunk.splitlines()]
+
+
+def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
+    tmp_path: Path,
+) -> None:
+    instance = Instance(service="orders", id="i1", host="10.0.0.1", port=80, meta={"a": "x" * 99})
+    part = [
+        BY,
+        Register(instance, health="warning"),
+        PutIdentity("pay", Grants(register=("pay",)), SECRET),
+        AddCredential("pay", SECRET, 0),
+        Transact([PutKey("db/password", SECRET)]),
+        Deregister("orders", "i2"),
+    ]
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+
+    trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=WALL_MS)))
+    trail.close()
+
+    (line,) = audit_lines(tmp_path)
+    did = line.pop("did")
+    assert line == {
+        "time": "2023-11-14T22:13:20.123Z",
+        "revision": 9,
+        "by": "operator",
+        "door": "http",
+        "address": "10.0.0.7",
+    }
+    assert did[0] == {
+        "what": "register",
+        "service": "orders",
+        "id": "i1",
+        "host": "10.0.0.1",
+        "port": 80,
+        "health": "warning",
+    }
+    assert did[1] == {"what": "put-identity", "name": "pay", "grants": {"register": ["pay"]}}
+    assert [each["what"] for each in did[2:4]] == ["add-proof", "transact"]
+    assert did[3]["operations"] == [{"what": "put-key", "key": "db/password"}]
+    assert did[4] == {
+        "what": "deregister",
+        "service": "orders",
+        "id": "i2",
+        "refused": "unknown-instance",
+    }
+    (file,) = (tmp_path / audit_log.FOLDER).iterdir()
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert SECRET not in file.read_bytes()
+
+
+@pytest.mark.parametrize(("port", "name"), [(80, ""), (0, ""), (80, "Orders")])
+def test_fast_path_writes_the_generic_line_for_an_instance_on_a_node(port: int, name: str) -> None:
+    command = Register(Instance("orders", "i1", "10.0.0.1", port, node="web-1", name=name))
+
+    generic = {"what": "register"} | audit_log._fields(command)
+    assert msgspec.json.encode(audit_log._describe(command, 1)) == msgspec.json.encode(generic)
+
+
+def test_registration_on_a_node_is_logged_with_the_node(tmp_path: Path) -> None:
+    part = [BY, Register(Instance("orders", "i1", "10.0.0.1", 80, node="web-1"))]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=5)))
+
+    (line,) = audit_lines(tmp_path)
+    assert line["time"] == "1970-01-01T00:00:00.005Z"
+    assert [*line["did"][0].values()] == [
+        *("register", "orders", "i1", "10.0.0.1", 80, "web-1", "passing")
+    ]
+
+
+def test_override_is_logged_without_metadata_values(tmp_path: Path) -> None:
+    values = OperatorValues(0.0, enabled=False, meta={"password": "hunter2"}, why="new disk")
+    part = [
+        BY,
+        Register(Instance("orders", "i1", "10.0.0.1", 80)),
+        Override("orders", "i1", values),
+        Override("orders", "i1", OperatorValues(), ("enabled",)),
+    ]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=WALL_MS)))
+
+    (line,) = audit_lines(tmp_path)
+    subject = {"what": "override", "service": "orders", "id": "i1"}
+    assert line["did"][1:] == [
+        subject | {"weight": 0, "enabled": False, "meta": ["password"], "why": "new disk"},
+        subject | {"reset": ["enabled"]},
+    ]
+
+
+@pytest.mark.parametrize("torn", [b"", b'{"time":"2023-11-14T22:13:20.130Z","revi'])
+def test_entries_replayed_after_a_restart_are_logged_once(tmp_path: Path, torn: bytes) -> None:
+    made = entries(5)
+    for known, of_log in ((3, made[:3]), (5, made)):
+        trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+        for revision, applied in of_log:
+            trail.applied(revision, applied)
+        trail.close()
+        assert [line["revision"] for line in audit_lines(tmp_path)] == list(range(1, known + 1))
+        (file,) = (tmp_path / audit_log.FOLDER).iterdir()
+        with file.open("ab") as end:
+            end.write(torn)
+
+
+def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(audit_log, "FILES_MAX", 3)
+    monkeypatch.setattr(audit_log, "_CHUNK_BYTES", 100)
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+    for revision, applied in entries(100):
+        trail.applied(revision, applied)
+    trail.close()
+
+    retained = [line["revision"] for line in audit_lines(tmp_path)]
+    assert 10 < len(retained) < 30
+    assert retained == list(range(101 - len(retained), 101))
+    assert [line["revision"] for line in audit_lines(tmp_path, time_text(WALL_MS + 95))] == [
+        *range(95, 101)
+    ]
+    assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3
+
+
+def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: Path) -> None:
+    now_ms = [WALL_MS]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: now_ms[0])) as trail:
+        for _ in range(2):
+            for number in range(1_000):
+                trail.saw("pay", "denied", "http", "10.0.0.7", f"GET /v1/kv/{number}")
+                trail.tick()
+            now_ms[0] += 60_000
+            trail.tick()
+
+        lines = b"".join(trail.access_log("")).splitlines()
+
+    assert [json.loads(line)["count"] for line in lines] == [1_000, 1_000]
+    assert max(map(len, lines)) < 1_000
+
+
+@pytest.mark.parametrize("flood", ["refused", "repeated", "distinct"])
+def test_a_flood_of_writes_does_not_displace_other_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 4_000)
+    trail, feed = AuditTrail(str(tmp_path), lambda: WALL_MS), Feed()
+    feed.one(PutIdentity("pay", Grants(), SECRET))
+    pay = ActFor("pay", feed.catalog.identities.by_name["pay"].generation)
+    writes: list[list[Command]] = [[BY, PutKey("by-admin", b"")], [pay, PutKey("by-pay", b"")]]
+    for number in range(1_000):
+        key = PutKey("same" if flood == "repeated" else str(number), b"")
+        writes.append([pay, Deregister("a", str(number)) if flood == "refused" else key])
+    for write in writes:
+        feed.apply(*write)
+        trail.applied(feed.catalog.revision, feed.last)
+    trail.close()
+
+    did = [line["did"][0] for line in audit_lines(tmp_path)]
+    assert did[0]["key"] == "by-admin"
+    assert did[1].get("key") == "by-pay" or flood == "distinct"
+    assert did.count({"what": AUDIT_GAPS}) == 1
+    sizes = [file.stat().st_size for file in (tmp_path / audit_log.FOLDER).iterdir()]
+    assert len(sizes) == audit_log.FILES_MAX
+    assert max(sizes) < 4_500
+
+
+def test_a_flood_of_denials_does_not_displace_the_access_log_of_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 2_000)
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.saw("ann", "log-in", "http", "10.0.0.7", "")
+        for number in range(300):
+            trail.saw("pay", "denied", "http", "10.0.0.7", str(number))
+            trail.access_log("")
+
+        assert b'"by":"ann"' in next(trail.access_log(""))

@@ -1,0 +1,53 @@
+"""Logger names are public: applications and operators configure logging by them."""
+
+import re
+
+from tests.support.paths import ROOT
+
+PACKAGE = ROOT / "src" / "waypost"
+
+# A module uses the logger of the first prefix that matches its path.
+LOGGERS = {
+    "_client/": "waypost.client",
+    "simple.py": "waypost.client",
+    "integrations/": "waypost.integrations",
+    "_server/agent/": "waypost.agent",
+    "_server/api/dns/": "waypost.api.dns",
+    "_server/api/http_server/": "waypost.api.http",
+    "_server/api/rest/": "waypost.api.http",
+    "_server/api/nacos/": "waypost.api.nacos",
+    "_server/api/native/": "waypost.api.native",
+    "_server/api/xds/": "waypost.api.xds",
+    "_server/engine/etcd/": "waypost.consensus.etcd",
+    "_server/engine/": "waypost.consensus",
+    "_server/cluster/site_link.py": "waypost.cluster.sites",
+    "_server/cluster/": "waypost.cluster",
+    "_server/transport/peers.py": "waypost.cluster",
+    "_server/probes/": "waypost.health_checks",
+    "_server/registry/auth/audit_log.py": "waypost.audit",
+    "_server/sync/": "waypost.sync",
+    "_cli/serve/sync.py": "waypost.sync",
+    "_server/": "waypost.server",
+}
+
+
+def expected_logger(path: str) -> str | None:
+    return next((name for prefix, name in LOGGERS.items() if path.startswith(prefix)), None)
+
+
+def test_each_module_uses_the_logger_of_its_area() -> None:
+    used = {
+        (path.relative_to(PACKAGE).as_posix(), argument.strip('"'))
+        for path in PACKAGE.rglob("*.py")
+        for argument in re.findall(r"= (?:logging\.)?getLogger\((.*)\)", path.read_text("utf-8"))
+    }
+
+    assert used == {(path, expected_logger(path)) for path, _ in used}
+    assert {name for _, name in used} == set(LOGGERS.values())
+
+
+def test_docs_list_every_logger() -> None:
+    page = (ROOT / "docs/how-to/monitor.md").read_text("utf-8")
+    section = page.partition("\n## Loggers\n")[2].partition("\n## ")[0]
+
+    assert set(re.findall(r"`(waypost\.[a-z_.]+)`", section)) == set(LOGGERS.values())

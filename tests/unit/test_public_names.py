@@ -1,0 +1,142 @@
+"""``import waypost`` is fast, and exports the documented names."""
+
+import ast
+import inspect
+import re
+import subprocess
+import sys
+from importlib import import_module
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests import public_api
+from tests.support.paths import ROOT
+from waypost import errors
+
+HEAVY = ("httpx2", "starlette", "httptools", "asyncio", "msgspec", "rich", "click", "uvloop")
+HEAVY += ("aiohttp", "grpc", "httpx", "mcp", "opentelemetry", "requests", "urllib3")
+
+
+def test_importing_the_package_imports_nothing_heavy() -> None:
+    program = f"import sys, waypost; print([m for m in {HEAVY!r} if m in sys.modules])"
+
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
+
+
+@pytest.mark.parametrize(
+    "name", ["connect", "ServiceRegistry", "ServiceConsumer", "Balancer", "asgi"]
+)
+def test_the_client_needs_no_part_of_the_server(name: str) -> None:
+    program = f"""if True:
+        import sys, waypost
+        waypost.{name}
+        server = ("waypost._server", "waypost._consensus")
+        print([m for m in sys.modules if m.startswith(server)])
+        print([m for m in {HEAVY!r} if m in sys.modules and m not in ("asyncio", "msgspec")])
+    """
+
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n[]\n"
+
+
+def test_stub_declares_exactly_the_run_time_names() -> None:
+    stub = ast.parse(Path(waypost.__file__).with_suffix(".pyi").read_text())
+    imported = {
+        (alias.name, node.module)
+        for node in stub.body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    (exported,) = (node.value for node in stub.body if isinstance(node, ast.Assign))
+
+    integrations = {(name, "waypost.integrations") for name in waypost._INTEGRATIONS}
+    assert imported == set(waypost._HOMES.items()) | integrations
+    assert sorted(ast.literal_eval(exported)) == sorted(waypost.__all__)
+
+
+def test_public_api_matches_the_pinned_list() -> None:
+    """After an intended change, run ``python -m tests.public_api > tests/public_api.txt``."""
+    pinned = Path(public_api.__file__).with_suffix(".txt").read_text()
+
+    assert list(public_api.describe()) == pinned.splitlines()
+
+
+def test_every_type_in_a_public_signature_is_exported() -> None:
+    exported = [value for _, value in public_api.exports()]
+
+    missing = {
+        f"{name}: {hint}"
+        for name, annotation in public_api.annotations()
+        for hint in public_api.unexported_types(annotation, exported)
+    }
+
+    assert missing == set()
+
+
+def test_public_functions_document_every_parameter() -> None:
+    """Ruff does not require docstrings in private modules, where most of the API is defined."""
+    undocumented = []
+    for name, function in public_api.functions():
+        docstring = function.__doc__ or ""
+        arguments = docstring.partition("Args:")[2]
+        if not docstring:
+            undocumented.append(name)
+        undocumented += (
+            f"{name}({parameter})"
+            for parameter in inspect.signature(function).parameters
+            if parameter != "self"
+            and not re.search(rf"^ +\**{parameter}: ", arguments, re.MULTILINE)
+        )
+
+    assert undocumented == []
+
+
+def test_every_error_that_a_server_can_send_is_exported() -> None:
+    assert {error.__name__ for error in errors.ERRORS_BY_CODE.values()} <= set(waypost.__all__)
+
+
+def test_every_integration_has_a_short_name() -> None:
+    names = list(public_api.submodules("waypost.integrations"))
+
+    assert {name.split(".")[2] for name in names} == set(waypost._INTEGRATIONS)
+    for name in names:
+        short = name.replace(".integrations", "")
+        module = import_module(short)
+        assert module is import_module(name) is attrgetter(short.partition(".")[2])(waypost)
+        assert module.__spec__ is not None
+        assert module.__spec__.name == name  # Reloading and pickling depend on the name.
+    with pytest.raises(ModuleNotFoundError, match="No module named"):
+        import_module("waypost.grpc.nonsense")
+
+
+def test_documented_names_and_imports_exist() -> None:
+    root = ROOT
+    text = "".join(page.read_text() for page in (root / "README.md", *root.glob("docs/**/*.md")))
+    statement = r"^(?:from waypost\S* import [\w, ]+|import waypost\S*)$"
+    imports = re.findall(statement, text, re.MULTILINE)
+    attributes = re.findall(r"\bwaypost(?:\.\w+)+(?=\()", text)
+    assert imports
+    assert attributes
+    program = "\n".join(["import waypost, waypost.testing", *set(attributes), *set(imports)])
+
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
+    with pytest.raises(AttributeError, match="no attribute 'Nonsense'"):
+        _ = waypost.Nonsense  # type: ignore[attr-defined]
+    assert {"connect", "ServiceRegistry", "__version__"} <= set(dir(waypost))
+
+
+def test_missing_library_error_has_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "httpx", None)
+    monkeypatch.delitem(sys.modules, "waypost.integrations.httpx", raising=False)
+    monkeypatch.delitem(sys.modules, "waypost.httpx", raising=False)
+    monkeypatch.delitem(vars(waypost), "httpx", raising=False)
+
+    with pytest.raises(ModuleNotFoundError) as caught:
+        _ = waypost.httpx
+
+    assert "pip install './waypost[httpx]'" in str(caught.value)
