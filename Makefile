@@ -11,13 +11,12 @@ MINUTES ?= 60
 unexport PYTHONDONTWRITEBYTECODE
 # The tests spend most of their time waiting, so there are more workers than cores.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
-WORKERS ?= 4
-# Schemathesis is slow to import, and only test-clients needs it.
+WORKERS ?= 6
+# Schemathesis is slow to import, and only test-interop needs it.
 LIGHT = -p no:schemathesis
-FIRST_LANE = "not processes and not clients and not prove"
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
-.PHONY: test test-processes test-clients test-apis test-deploy test-floors test-wine matrix prove bench dist lock format clean
+.PHONY: test test-system test-interop test-long test-all test-floors test-wine matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
@@ -58,8 +57,8 @@ $(VENV)/.dev: $(VENV)/.package
 # Compile the modules of 'make test' once, or its workers would all do so at the same time.
 # The run of the tests reports any error.
 $(VENV)/.tests: $(VENV)/.dev
-	@for half in tests/unit/server --ignore=tests/unit/server; do \
-		$(BIN)/python -m pytest --collect-only $(LIGHT) -m $(FIRST_LANE) $$half >/dev/null 2>&1 & \
+	@for half in tests/unit/server 'tests/unit --ignore=tests/unit/server'; do \
+		$(BIN)/python -m pytest --collect-only $(LIGHT) $$half >/dev/null 2>&1 & \
 	done; wait
 	@touch $@
 
@@ -93,25 +92,24 @@ images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Grap
 	$(BIN)/python -m docgen.diagrams
 	$(BIN)/python -m tests.system.console.screenshots --docs docs/images
 
-test: WORKERS = 6
-test: $(VENV)/.tests  ## Run the tests that need only Python (a few minutes)
-	$(PYTEST) $(LIGHT) -m $(FIRST_LANE)
+test: $(VENV)/.tests  ## Run the unit tests, which need only Python (a few minutes)
+	$(PYTEST) $(LIGHT) tests/unit -m "not prove"
 
-test-processes: WORKERS = 6
-test-processes: $(STAMP)  ## Test with real processes, clusters and etcd
-	$(PYTEST) $(LIGHT) -m "processes and not prove"
+test-system: $(STAMP)  ## Test real nodes and clusters, with one third-party client per API
+	$(PYTEST) $(LIGHT) tests/system -m "not prove"
 
-test-clients: $(STAMP) docs  ## Test with third-party clients and servers
-	$(PYTEST) -m "clients and not prove"
+# Servers written in Java or Go need more CPU time to start than Waypost does.
+test-interop: WORKERS = 4
+test-interop: $(STAMP) docs  ## Test with all other third-party programs
+	$(PYTEST) tests/interop -m "not prove"
 
-test-apis: $(STAMP)  ## Test one third-party client per API (the subset that CI runs)
-	$(PYTEST) $(LIGHT) tests/interop -m "not prove" \
-		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_scenario and grpcio) or (test_clients and py-consul) \
-		or java_instances_are_visible or (follows_a_service_and_survives and java)"
+test-long: WORKERS = 2
+test-long: $(STAMP) $(VENV)/.shop  ## Run the long variants of the tests in all lanes
+	$(PYTEST) -m prove
 
-test-deploy: WORKERS = 3
-test-deploy: $(STAMP) docs  ## Test the documented servers, the files in deploy/, the console and the site
-	$(PYTEST) $(LIGHT) tests/interop/deploy tests/system/console tests/interop/site
+# Every target runs even if an earlier one fails, because a second run would take an hour.
+test-all:  ## Run every test that works on Linux (about an hour)
+	$(MAKE) --keep-going test test-system test-interop test-long test-floors prove MINUTES=1
 
 matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
 matrix:  ## Run the whole support matrix, and update docs/reference/support.md (PYTHON=python3)

@@ -7,8 +7,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 T = TypeVar("T")
-Description = str | Callable[[], str]
-"""The expected state, such as "the node has a leader". A function is called only on failure."""
+Description = str | Callable[[], object]
+"""Text for the failure message, which already shows the source of the condition.
+
+This is the expected state, such as "the node has a leader", or a function that returns details of
+the failure, such as a log.
+"""
 
 TIMEOUT_S = 60.0
 """Only a failing test waits this long, so the timeout can allow for a very busy machine."""
@@ -20,7 +24,7 @@ _DELAY_MAX_S = 0.05
 
 async def wait_until(
     condition: Callable[[], T | Awaitable[T]],
-    description: Description,
+    description: Description = "",
     *,
     timeout_s: float = TIMEOUT_S,
 ) -> T:
@@ -29,7 +33,7 @@ async def wait_until(
     Raises:
         AssertionError: The result was still false after the timeout.
     """
-    delays = _delays(description, timeout_s)
+    delays = _delays(condition, description, timeout_s)
     while True:
         result = condition()
         if inspect.isawaitable(result):
@@ -40,24 +44,32 @@ async def wait_until(
 
 
 def poll_until(
-    condition: Callable[[], T], description: Description, *, timeout_s: float = TIMEOUT_S
+    condition: Callable[[], T], description: Description = "", *, timeout_s: float = TIMEOUT_S
 ) -> T:
     """Block until the result of a function is true, and return that result.
 
     Raises:
         AssertionError: The result was still false after the timeout.
     """
-    delays = _delays(description, timeout_s)
+    delays = _delays(condition, description, timeout_s)
     while not (result := condition()):
         time.sleep(next(delays))
     return result
 
 
-def _delays(description: Description, timeout_s: float) -> Iterator[float]:
+def _delays(
+    condition: Callable[[], object], description: Description, timeout_s: float
+) -> Iterator[float]:
     """Yield growing delays until the timeout, and then fail."""
     deadline, delay_s = time.monotonic() + timeout_s, _FIRST_DELAY_S
     while time.monotonic() < deadline:
         yield delay_s
         delay_s = min(delay_s * 1.5, _DELAY_MAX_S)
-    expected = description() if callable(description) else description
-    raise AssertionError(f"Timed out after {timeout_s:g} s while waiting until {expected}")
+    try:
+        source = inspect.getsource(condition).strip()
+    except (OSError, TypeError):
+        source = repr(condition)
+    details = description() if callable(description) else description
+    raise AssertionError(
+        f"The condition was still false after {timeout_s:g} s: {details}\n{source}"
+    )
