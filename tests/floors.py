@@ -81,7 +81,7 @@ STAGES = (
     ),
     Stage(
         extras=("kubernetes", "mcp"),
-        tests=("integrations/test_mcp.py", "system/deploy/test_agents.py"),
+        tests=("integrations/test_mcp.py", "system/deploy/test_mcp_a2a.py"),
         keywords="hook_admits_own_hosts or stays_with_its_replica",
         sync_backend="kubernetes",
     ),

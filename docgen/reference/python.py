@@ -64,7 +64,7 @@ PAGES = {
         "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
         "CheckState LoadReport Choice Candidate Split SplitList Rollout InstanceOverride "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
-        "AgentProtocol AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
+        "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
         "OverrideField PolicyName RegistrationState RolloutState Severity Source",
         "model",
     ),

@@ -12,11 +12,11 @@ from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.service import Service, ServiceCall
-from waypost._protocol.agents.descriptions import AgentProtocol, description_of
-from waypost._protocol.agents.keys import Description
 from waypost._protocol.commands import OverrideField
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, description_of
+from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.routing import Rollout, RolloutState, Split, SplitList
@@ -82,7 +82,6 @@ from waypost.model import (
 from waypost.simple import RequestOptions, ServiceConsumer, ServiceProvider, ServiceRegistry
 
 __all__ = [
-    "AgentProtocol",
     "AttemptReport",
     "AuthMode",
     "Balancer",
@@ -109,6 +108,7 @@ __all__ = [
     "CorruptData",
     "Denied",
     "Description",
+    "DescriptionKind",
     "Drained",
     "Health",
     "HealthFilter",

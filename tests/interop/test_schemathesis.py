@@ -22,7 +22,7 @@ CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 def described() -> dict[str, Any]:
     """The description without the inputs whose rules it does not have, and that have own tests.
 
-    These are the target of each kind of check, the descriptions of agents, and the known sites.
+    These are the target of each kind of check, MCP and A2A descriptions, and the known sites.
     """
     schema: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
     for body in ("Registration", "RegisterItem"):

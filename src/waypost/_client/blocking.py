@@ -28,7 +28,7 @@ from waypost._client.registration import Registration, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.service import LiveService, StartedCall, outcome_of_block
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
-from waypost._protocol.agents.keys import Description
+from waypost._protocol.mcp_a2a.keys import Description
 from waypost.balance import DEFAULT_POLICY, AffinityKey, PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Change, Health, Instance, Record, Revision, ServiceName, Source

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import msgspec
 
 from waypost._protocol import health_checks
-from waypost._protocol.agents.keys import FIRST_KEYS
 from waypost._protocol.host_port import join_host_port, url_host
+from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -80,7 +80,7 @@ def checks_for(
     checks = None if given is None else complete_checks(given, instance.host, instance.port)
     if FIRST_KEYS.isdisjoint(instance.meta):
         return checks
-    from waypost._protocol.agents.descriptions import with_protocol_checks
+    from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
 
     return with_protocol_checks(instance, checks)
 
@@ -121,7 +121,7 @@ def _as_http(check: Check) -> Check:
     """Convert an MCP check to the equivalent HTTP check, which the registry recognizes."""
     if not check.mcp or check.http:
         return check
-    from waypost._protocol.agents.mcp_messages import DISCOVER, DISCOVER_HEADERS
+    from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS
 
     headers = check.headers | DISCOVER_HEADERS
     return msgspec.structs.replace(

@@ -28,7 +28,7 @@ from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
-from waypost._protocol.agents.keys import chunks_in
+from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
 from waypost.model._limits import ID_CHARS_MAX

@@ -34,7 +34,6 @@ from waypost._client.thread import (
     on_client_loop,
 )
 from waypost._protocol import wire
-from waypost._protocol.agents.keys import Description
 from waypost._protocol.commands import (
     Deregister,
     OperatorValues,
@@ -44,6 +43,7 @@ from waypost._protocol.commands import (
     SetHealth,
     SetRouting,
 )
+from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
@@ -213,7 +213,7 @@ class Registry:
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
         meta = validate_meta(meta)
         if mcp is not None or a2a is not None:
-            from waypost._protocol.agents.descriptions import as_meta
+            from waypost._protocol.mcp_a2a.descriptions import as_meta
 
             meta = meta | as_meta(mcp, a2a)
         instance = Instance(

@@ -19,7 +19,14 @@ XDS_TLS_PORT: Final = 8503
 
 This port and the three default ports above match Consul's, so existing firewall rules keep working.
 """
-OPTIONAL_APIS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
+OPTIONAL_APIS: Final[tuple[str, ...]] = (
+    "consul",
+    "dns",
+    "eureka",
+    "mcp-a2a",
+    "nacos",
+    "prometheus",
+)
 """The APIs that ``ServerConfig.without`` can disable."""
 
 
@@ -62,8 +69,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     sites: Mapping[str, str] = {}
     """The connection string of each remote site, by site name."""
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
-    agents_domain: str = ""
-    """The domain under which the agents API publishes its entries."""
+    mcp_a2a_domain: str = ""
+    """The domain under which the MCP and A2A API publishes its entries."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The maximum total size of the key-value store."""
     limits: Limits = msgspec.field(default_factory=Limits)

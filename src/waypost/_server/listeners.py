@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.server")
 
 _FIRST_SEGMENTS: Final = {
-    "agents": ("v0", "v0.1", "search", "explore", "agents", "mcp", "a2a"),
+    "mcp-a2a": ("v0", "v0.1", "search", "explore", "agents", "mcp", "a2a"),
     "consul": ("v1",),
     "eureka": ("eureka",),
     "nacos": ("nacos",),
@@ -50,7 +50,7 @@ _HTTP_MODULES: Final = (
     "consul.app",
     "eureka.app",
     "prometheus.app",
-    "agents.mount",
+    "mcp_a2a.mount",
     "nacos.app",
     "nacos.server",
 )
@@ -310,7 +310,7 @@ def import_apis(config: ServerConfig) -> None:
     if config.http_port is not None:
         modules += _HTTP_MODULES
     for module in modules:
-        if _is_enabled(config, module.partition(".")[0]):
+        if _is_enabled(config, module.partition(".")[0].replace("_", "-")):
             importlib.import_module(f"waypost._server.api.{module}")
 
 
@@ -334,10 +334,10 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
         install = "Install waypost[nacos], and start" if name == "nacos" else "Start"
         message = f"The {name} API is disabled. {install} the node without '--without {name}'."
         apis |= dict.fromkeys(segments, DisabledApi(registry.unfiltered, message))
-    if _is_enabled(config, "agents"):
-        from waypost._server.api.agents.mount import agents_apis
+    if _is_enabled(config, "mcp-a2a"):
+        from waypost._server.api.mcp_a2a.mount import directory_apis
 
-        apis |= agents_apis(registry.unfiltered, config.agents_domain)
+        apis |= directory_apis(registry.unfiltered, config.mcp_a2a_domain)
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 

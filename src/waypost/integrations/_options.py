@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypedDict
 
 from waypost._client.check import Check
-from waypost._protocol.agents.keys import Description
+from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import did_you_mean
 from waypost.model import Health
 

@@ -25,7 +25,8 @@ import httpx2
 from waypost._client.core import SWEEP_S
 from waypost._client.extras import missing_integration
 from waypost._client.service import LiveService, StartedCall
-from waypost._protocol.agents.mcp_messages import (
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.mcp_a2a.mcp_messages import (
     READS,
     SESSION_GONE,
     SESSION_HEADER,
@@ -37,7 +38,6 @@ from waypost._protocol.agents.mcp_messages import (
     message_in,
     offering_message_in,
 )
-from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._outbound.balancer import Balancer

@@ -27,7 +27,9 @@ def test_every_client_has_a_test_for_each_column() -> None:
         assert "::test_" in loss or loss.strip().startswith("the same"), client
 
 
-@pytest.mark.parametrize("api", ["agents", "consul", "dns", "eureka", "nacos", "prometheus", "xds"])
+@pytest.mark.parametrize(
+    "api", ["consul", "dns", "eureka", "mcp-a2a", "nacos", "prometheus", "xds"]
+)
 def test_api_has_one_compatibility_table(api: str) -> None:
     _, section = (APIS / f"{api}.md").read_text().split("\n## Compatibility\n")
     rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]
@@ -36,9 +38,11 @@ def test_api_has_one_compatibility_table(api: str) -> None:
     assert {row[2].strip() for row in rows[2:]} == {"Supported", "Different", "Refused"}
 
 
-@pytest.mark.parametrize("api", ["agents", "eureka", "xds"])
+@pytest.mark.parametrize("api", ["eureka", "mcp-a2a", "xds"])
 def test_page_names_the_client_versions_that_the_tests_install(api: str) -> None:
-    tests = "".join(p.read_text() for p in (ROOT / "tests/interop" / api).glob("*.py"))
+    tests = "".join(
+        p.read_text() for p in (ROOT / "tests/interop" / api.replace("-", "_")).glob("*.py")
+    )
     pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
     page = (APIS / f"{api}.md").read_text()
 

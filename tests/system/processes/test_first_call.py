@@ -13,8 +13,8 @@ HEAVY = (
     "statistics",
     "waypost._cli",
     "waypost._consensus",
-    "waypost._protocol.agents.descriptions",
-    "waypost._protocol.agents.mcp_messages",
+    "waypost._protocol.mcp_a2a.descriptions",
+    "waypost._protocol.mcp_a2a.mcp_messages",
     "waypost._server",
     "waypost.integrations._inbound",
 )

@@ -324,7 +324,7 @@ _NACOS = {
 }
 
 _VERSION = "servers/{name}/versions/{version}"
-_AGENTS = {
+_MCP_A2A = {
     **_cases(
         *(
             f"{method} /{api}/{path}"
@@ -350,7 +350,7 @@ HTTP: dict[str, list[Case]] = {
     **_CONSUL,
     **_EUREKA,
     **_NACOS,
-    **_AGENTS,
+    **_MCP_A2A,
     "GET /prometheus/sd": _queries("", _MANY_TAGS, "service=orders&" * 200),
 }
 

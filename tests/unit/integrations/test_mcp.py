@@ -9,7 +9,7 @@ import pytest
 from aiohttp import test_utils, web
 
 import waypost
-from waypost._protocol.agents.mcp_messages import DISCOVER, DISCOVER_HEADERS, EventParser
+from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS, EventParser
 from waypost.integrations._inbound.mcp_server import OwnHosts
 
 URL = "http://tools/mcp"

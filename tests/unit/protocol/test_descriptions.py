@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from waypost._protocol.agents.descriptions import (
+from waypost._protocol.mcp_a2a.descriptions import (
     as_meta,
     description_of,
     read_description,
     with_protocol_checks,
 )
-from waypost._protocol.agents.packing import unpack
+from waypost._protocol.mcp_a2a.packing import unpack
 from waypost.errors import Invalid
 from waypost.model import Instance
 

@@ -19,8 +19,8 @@ from typing import IO, Any, Final
 import httpx2
 import msgspec
 
-from waypost._cli.demo.agents_scenario import run_agents_scenario
 from waypost._cli.demo.api_clients import WHO
+from waypost._cli.demo.mcp_scenario import run_mcp_scenario
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
 from waypost._protocol.host_port import split_host_port
@@ -272,7 +272,7 @@ class _ApisScenario:
             "Restored providers",
         )
         addresses = self._addresses["native"], self._addresses["http"]
-        await run_agents_scenario(self._screen, self._processes, *addresses)
+        await run_mcp_scenario(self._screen, self._processes, *addresses)
 
     # Helpers for running a step
 

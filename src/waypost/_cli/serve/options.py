@@ -185,11 +185,11 @@ API_OPTIONS: Final = (
         "names look like orders.service.example.org.",
     ),
     click.option(
-        "--agents-domain",
+        "--mcp-a2a-domain",
         type=_domain,
         default="",
         metavar="NAME",
-        help="The domain used to name agents and MCP servers that do not specify one. "
+        help="The domain used to name MCP servers and A2A agents that do not specify one. "
         "[default: waypost.internal]",
     ),
     click.option(

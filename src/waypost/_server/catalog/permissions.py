@@ -12,7 +12,6 @@ from hashlib import sha256
 from typing import Any, Final
 
 from waypost._protocol import wire
-from waypost._protocol.agents.descriptions import read_description, text_of
 from waypost._protocol.commands import (
     Attach,
     CheckKey,
@@ -45,6 +44,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
+from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
 from waypost._protocol.trust_rules import rule_name_of
 from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name

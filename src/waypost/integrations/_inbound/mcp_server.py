@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from waypost._protocol.agents.mcp_messages import (
+from waypost._protocol.mcp_a2a.mcp_messages import (
     EventParser,
     Handle,
     message_in,

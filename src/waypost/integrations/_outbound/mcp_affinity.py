@@ -5,7 +5,7 @@ from time import monotonic
 from typing import Final
 
 from waypost._client.service import LiveService
-from waypost._protocol.agents.mcp_messages import Handle, HandleKind
+from waypost._protocol.mcp_a2a.mcp_messages import Handle, HandleKind
 from waypost.balance import Endpoint
 
 HANDLES_MAX: Final = 10_000

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Final, Literal, TypeVar, cast
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, inspect
 
-from waypost._protocol.agents.descriptions import as_meta
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     INTERVAL_MS_DEFAULT,
@@ -27,6 +26,7 @@ from waypost._protocol.health_checks import (
     validate_checks,
 )
 from waypost._protocol.json_views import InstanceView
+from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
 from waypost._server.catalog.instances import ASSIGNED_MAX
@@ -440,7 +440,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     mcp: Annotated[
         dict[str, Any] | None,
         _documented(
-            "The server.json document of an MCP server. See docs/reference/apis/agents.md."
+            "The server.json document of an MCP server. See docs/reference/apis/mcp-a2a.md."
         ),
     ] = None
     a2a: Annotated[dict[str, Any] | None, _documented("The agent card of an A2A agent.")] = None

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from waypost._protocol.agents.descriptions import with_protocol_checks
 from waypost._protocol.health_checks import Check
+from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of

@@ -23,7 +23,7 @@ from waypost._protocol.health_checks import (
     protocol_of,
     validate_check,
 )
-from waypost._server.features.checks.agent_probe import judge
+from waypost._server.features.checks.mcp_a2a_probe import judge
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost.errors import Invalid
 from waypost.model._limits import OUTPUT_BYTES_MAX

@@ -1,8 +1,8 @@
-"""Tests for the agents API of a secured registry."""
+"""Tests for the MCP and A2A API of a secured registry."""
 
 import pytest
 
-from tests.unit.server.api.agents.scripted import CLOCK, Scene
+from tests.unit.server.api.mcp_a2a.scripted import CLOCK, Scene
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.catalog import permissions

@@ -1,23 +1,23 @@
 """Serve the server card of each MCP server and the agent card of each A2A agent."""
 
-from waypost._protocol.agents.descriptions import AgentProtocol
-from waypost._protocol.agents.mcp_messages import JsonRpc
-from waypost._server.api.agents.app import DirectoryApi, document
-from waypost._server.api.agents.cards import SERVER_CARD, agent_card, server_card
-from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.agents.listings import Listing
-from waypost._server.api.agents.mcp_registry_api import NAME_PATTERN
+from waypost._protocol.mcp_a2a.descriptions import DescriptionKind
+from waypost._protocol.mcp_a2a.mcp_messages import JsonRpc
 from waypost._server.api.http_server.app import Handler, Response
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.mcp_a2a.app import DirectoryApi, document
+from waypost._server.api.mcp_a2a.cards import SERVER_CARD, agent_card, server_card
+from waypost._server.api.mcp_a2a.directory import Directory
+from waypost._server.api.mcp_a2a.listings import Listing
+from waypost._server.api.mcp_a2a.mcp_registry_api import NAME_PATTERN
 from waypost._server.registry.views.interface import ReadView
 
 
 class CardsApi(DirectoryApi):
     """The card endpoints under ``/mcp`` and ``/a2a``."""
 
-    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: Directory) -> None:
         routes: list[Route[Handler]] = [
             Route("GET", "/mcp/{name}/server-card", CardsApi._server_card),
             Route("GET", "/mcp/{name}/versions/{version}/server-card", CardsApi._server_card),
@@ -44,7 +44,7 @@ class CardsApi(DirectoryApi):
     async def _agent_card(self, request: Request, agent: str) -> Response:
         return document(request, agent_card(await self._find("a2a", agent.lower(), "latest")))
 
-    async def _find(self, protocol: AgentProtocol, name: str, version: str) -> Listing:
+    async def _find(self, protocol: DescriptionKind, name: str, version: str) -> Listing:
         await self.directory.catch_up()
         for listing in self.directory.versions(protocol, name, self.reads.catalog.shows):
             if listing.is_listed and version in ("latest", listing.key.version):

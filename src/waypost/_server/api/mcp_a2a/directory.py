@@ -12,10 +12,10 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from waypost._protocol.agents.descriptions import AgentProtocol, read_description
-from waypost._protocol.agents.keys import FIRST_KEYS
 from waypost._protocol.health_checks import protocol_of
-from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
+from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, read_description
+from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
+from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
@@ -34,13 +34,13 @@ _MARKERS: Final = [pack(key) for key in FIRST_KEYS]
 Shows = Callable[[ServiceName], bool]
 
 
-class AgentDirectory:
+class Directory:
     """The listings of all MCP servers and A2A agents, as seen by one node."""
 
     def __init__(self, reads: ReadView, domain: str) -> None:
         self.domain = domain
         self._reads = reads
-        self._by_name: dict[tuple[AgentProtocol, str], dict[ListingKey, Listing]] = {}
+        self._by_name: dict[tuple[DescriptionKind, str], dict[ListingKey, Listing]] = {}
         self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
         self._deleted: dict[ListingKey, None] = {}
         self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
@@ -52,7 +52,7 @@ class AgentDirectory:
     async def all(
         self, shows: Shows, start: tuple[str, str] = ("", "")
     ) -> AsyncIterator[list[Listing]]:
-        """Yield the listings of each server or agent, in order of protocol and name.
+        """Yield the listings of each MCP server or A2A agent, in order of protocol and name.
 
         Iteration begins at the (protocol, name) pair ``start``.
         """
@@ -61,8 +61,8 @@ class AgentDirectory:
             if found := self.versions(*name, shows):
                 yield found
 
-    def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
-        """Return the listings of the named MCP server or agent.
+    def versions(self, protocol: DescriptionKind, name: str, shows: Shows) -> list[Listing]:
+        """Return the listings of the named MCP server or A2A agent.
 
         ``shows`` returns True for the services that the client may see. Listings of other services
         are omitted. Listings with a live replica come first, and each group is sorted from the
@@ -172,7 +172,7 @@ class AgentDirectory:
             # prove that the server works.
             if state is None or state.check.method == "DELETE":
                 continue
-            replica = AgentReplica(record, state.check, read_description(protocol, text))
+            replica = ListedReplica(record, state.check, read_description(protocol, text))
             listing.replicas.append(replica)
             if state.status == "passing" and record.instance.id in usable:
                 listing.alive.add(record.instance.id)

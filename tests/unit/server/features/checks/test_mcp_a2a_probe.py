@@ -7,9 +7,9 @@ import pytest
 from waypost import Check, Invalid
 from waypost._client.check import complete_checks
 from waypost._protocol import health_checks
-from waypost._protocol.agents.descriptions import as_meta
-from waypost._server.features.checks.agent_probe import judge
+from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.features.checks.http_probe import HttpResponseReader, request_of
+from waypost._server.features.checks.mcp_a2a_probe import judge
 
 PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 

@@ -1,4 +1,4 @@
-"""Shared code for the agent discovery APIs.
+"""Shared code for the MCP and A2A discovery APIs.
 
 Their responses are JSON, allow cross-origin reads, and must be revalidated by caches.
 """
@@ -13,12 +13,12 @@ from typing import Final, Self, TypeVar
 
 import msgspec
 
-from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.http_server.app import Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, Header
 from waypost._server.api.http_server.router import Route, Router
+from waypost._server.api.mcp_a2a.directory import Directory
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
 
@@ -37,7 +37,7 @@ _T = TypeVar("_T")
 
 
 class DirectoryApi(HttpApi[Route[Handler]]):
-    """The base class of the APIs that read the agent directory.
+    """The base class of the APIs that read the directory.
 
     Route handlers are unbound methods, so that filtered copies of an API can share its router.
     """
@@ -45,7 +45,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
     preflight = BufferedResponse(204, _CORS, b"")
 
     def __init__(
-        self, router: Router[Route[Handler]], reads: ReadView, directory: AgentDirectory
+        self, router: Router[Route[Handler]], reads: ReadView, directory: Directory
     ) -> None:
         super().__init__(router, reads)
         self.directory = directory

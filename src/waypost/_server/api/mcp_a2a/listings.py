@@ -1,4 +1,4 @@
-"""Define the directory's entries, each of which describes an MCP server version or an agent."""
+"""Define the directory's entries, each of which describes an MCP server version or an A2A agent."""
 
 import re
 from collections.abc import Iterator
@@ -9,11 +9,12 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from waypost._protocol.agents.descriptions import (
+from waypost._protocol.health_checks import Check
+from waypost._protocol.mcp_a2a.descriptions import (
     PROTOCOLS,
     VERSION,
-    AgentProtocol,
     Described,
+    DescriptionKind,
     mcp_path_of,
     mcp_url_of,
     origin_of_instance,
@@ -21,7 +22,6 @@ from waypost._protocol.agents.descriptions import (
     read_description,
     text_of,
 )
-from waypost._protocol.health_checks import Check
 from waypost.errors import Invalid
 from waypost.model import Instance, InstanceId, Record, ServiceName, validate_service
 
@@ -39,14 +39,14 @@ RFC 3986 allows them in a path or a query. "%" is included to preserve existing 
 
 
 class ListingKey(NamedTuple):
-    protocol: AgentProtocol
+    protocol: DescriptionKind
     name: str
     version: str
-    """The server version. It is empty for an agent, which has only one card at a time."""
+    """The server version. It is empty for an A2A agent, which has only one card at a time."""
     service: ServiceName
 
 
-class AgentReplica(msgspec.Struct, frozen=True):
+class ListedReplica(msgspec.Struct, frozen=True):
     """An instance, together with its description and its MCP or A2A health check."""
 
     record: Record
@@ -79,7 +79,7 @@ class Listing:
     def __init__(self, key: ListingKey, text: str) -> None:
         self.key = key
         self.text = text
-        """The JSON description of the server or agent.
+        """The JSON description of the MCP server or A2A agent.
 
         If the replicas have different descriptions, this is the description of the newest live
         replica.
@@ -91,9 +91,9 @@ class Listing:
         """
         self.alive: set[InstanceId] = set()
         self.is_listed = False
-        self.replicas: list[AgentReplica] = []
+        self.replicas: list[ListedReplica] = []
         """All replicas, including unhealthy and draining ones."""
-        self.live: list[AgentReplica] = []
+        self.live: list[ListedReplica] = []
         """The healthy replicas, oldest first. Only their URLs are returned to clients."""
 
     def note(self, text: str, at_ms: int) -> None:

@@ -17,19 +17,19 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
-from waypost._protocol.agents import agent_card, mcp_messages, server_json
-from waypost._protocol.agents.keys import FIRST_KEYS, Description
-from waypost._protocol.agents.packing import compact_json, pack, unpack
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.mcp_a2a import agent_card, mcp_messages, server_json
+from waypost._protocol.mcp_a2a.keys import FIRST_KEYS, Description
+from waypost._protocol.mcp_a2a.packing import compact_json, pack, unpack
 from waypost.errors import Invalid
 from waypost.model import Instance
 
-AgentProtocol = Literal["mcp", "a2a"]
+DescriptionKind = Literal["mcp", "a2a"]
 """The protocol that a description is for."""
-PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
+PROTOCOLS: Final[tuple[DescriptionKind, ...]] = ("mcp", "a2a")
 HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
-"""The A2A transport protocols that Waypost supports in health checks and agent listings."""
+"""The A2A transport protocols that Waypost supports in health checks and listings."""
 _BASE_URL: Final = re.compile(
     r"https?://(\w[\w.-]*|\[[\da-fA-F:.]+\])(:(?P<port>[1-9]\d{0,4}))?(/[\w.~%/:@!$&'()*+,;=-]*)?",
     re.ASCII,
@@ -109,10 +109,10 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     meta: server_json.Extensions | None = msgspec.field(name="_meta", default=None)
     packages: list[server_json.Package] = []
     remotes: list[_Remote] = []
-    # A2A agent fields
+    # Fields of an agent card
     skills: list[_Skill] = []
     supported_interfaces: list[_Remote] = []
-    # Agent fields from A2A 0.3
+    # Fields from A2A 0.3
     url: str = ""
     preferred_transport: str = "JSONRPC"
     additional_interfaces: list[_AdditionalInterface] = []
@@ -171,13 +171,13 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
     return meta
 
 
-def text_of(instance: Instance, protocol: AgentProtocol) -> str:
+def text_of(instance: Instance, protocol: DescriptionKind) -> str:
     """Return an instance's description as JSON text, or "" if it has none."""
     chunks = takewhile(bool, (instance.meta.get(f"{protocol}-{n}", "") for n in count()))
     return unpack("".join(chunks))
 
 
-def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | None:
+def description_of(instance: Instance, kind: DescriptionKind) -> dict[str, Any] | None:
     """Return the ``mcp=`` or ``a2a=`` description that an instance was registered with.
 
     Args:
@@ -245,7 +245,7 @@ def public_base_url_of(instance: Instance) -> str:
 
 
 @lru_cache(256)  # Cache the result, because replicas usually have the same description.
-def read_description(protocol: AgentProtocol, text: str) -> Described:
+def read_description(protocol: DescriptionKind, text: str) -> Described:
     """Parse and validate a description.
 
     Raises:
@@ -303,7 +303,7 @@ def _check_depth(value: object, left: int) -> None:
         _check_depth(each, left - 1)
 
 
-def _too_long(protocol: AgentProtocol, size: str, limit: int) -> Invalid:
+def _too_long(protocol: DescriptionKind, size: str, limit: int) -> Invalid:
     return Invalid(
         f"The {protocol} description has {size}, but the limit is {limit}. Remove examples, and "
         "refer to icons by URL.",
@@ -311,7 +311,7 @@ def _too_long(protocol: AgentProtocol, size: str, limit: int) -> Invalid:
     )
 
 
-def _unreadable(protocol: AgentProtocol, error: Exception) -> Invalid:
+def _unreadable(protocol: DescriptionKind, error: Exception) -> Invalid:
     what = "a server.json" if protocol == "mcp" else "an agent card"
     return Invalid(
         f"The {protocol} description is invalid: {error}. Pass the fields of {what}.",
@@ -322,7 +322,7 @@ def _unreadable(protocol: AgentProtocol, error: Exception) -> Invalid:
 def with_protocol_checks(
     instance: Instance, checks: tuple[Check, ...] | None
 ) -> tuple[Check, ...] | None:
-    """Add a health check for each agent protocol that the instance declares.
+    """Add a health check for MCP and for A2A, if the instance declares them.
 
     A protocol that already has a check is skipped. An empty tuple disables all checks and is
     returned unchanged.
@@ -357,7 +357,7 @@ def _mcp_check(instance: Instance) -> Check | None:
 
 
 def _a2a_check(instance: Instance) -> Check | None:
-    """Build the health check for an A2A agent, or return None if the instance is not an agent.
+    """Build the health check for an A2A agent, or return None if the instance has no card.
 
     The check requests a nonexistent task. This exercises the agent's task store without starting
     any work.

@@ -13,7 +13,12 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from waypost._server.api.agents.app import (
+from waypost._server.api.http_server.app import Handler, Response
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.requests import query_pairs, read_body, read_number
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.mcp_a2a.app import (
     DirectoryApi,
     cursor_at,
     document,
@@ -22,14 +27,9 @@ from waypost._server.api.agents.app import (
     page_size,
     position_of,
 )
-from waypost._server.api.agents.ard_queries import ArdQuery, read_filter, values_at
-from waypost._server.api.agents.cards import Card, ard_entry
-from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import Handler, Response
-from waypost._server.api.http_server.errors import UnknownRoute
-from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, read_body, read_number
-from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.mcp_a2a.ard_queries import ArdQuery, read_filter, values_at
+from waypost._server.api.mcp_a2a.cards import Card, ard_entry
+from waypost._server.api.mcp_a2a.directory import Directory
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, none_of
 
@@ -73,7 +73,7 @@ class _Exploration(msgspec.Struct, rename="camel"):
 class ArdApi(DirectoryApi):
     """The ARD API, mounted under ``/.well-known``, ``/search``, ``/explore`` and ``/agents``."""
 
-    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: Directory) -> None:
         routes: list[Route[Handler]] = [
             Route("GET", "/.well-known/ard.json", ArdApi._manifest),
             Route("GET", "/.well-known/ai-catalog.json", ArdApi._catalog),
@@ -95,7 +95,7 @@ class ArdApi(DirectoryApi):
                 yield ard_entry(latest, origin, self.directory.domain)
 
     async def _published(self, request: Request) -> list[object]:
-        """Return the entries of all listed servers and agents, plus one for this registry."""
+        """Return the entries of all MCP servers and A2A agents, plus one for this registry."""
         own = {
             "identifier": f"urn:air:{self.directory.domain}:waypost:registry",
             "displayName": "Waypost",
@@ -179,7 +179,7 @@ async def _read(request: Request, kind: type[_T]) -> _T:
         return msgspec.json.decode(await read_body(request, _BODY_BYTES_MAX), type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise Invalid(
-            f"The body is invalid ({error}). See docs/reference/apis/agents.md for the format.",
+            f"The body is invalid ({error}). See docs/reference/apis/mcp-a2a.md for the format.",
             field="body",
         ) from None
 

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.agents.descriptions import HTTP_BINDINGS, without_nulls
-from waypost._protocol.agents.server_json import Input
-from waypost._server.api.agents.listings import AgentReplica, Listing, reversed_domain
+from waypost._protocol.mcp_a2a.descriptions import HTTP_BINDINGS, without_nulls
+from waypost._protocol.mcp_a2a.server_json import Input
+from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, reversed_domain
 from waypost._server.registry.auth.audit_log import time_text
 
 Card = dict[str, Any]
@@ -20,7 +20,7 @@ _QUERIES_MAX: Final = 5
 """The maximum number of representative queries that ARD recommends for an entry."""
 
 
-def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
+def server_json(listing: Listing, replicas: list[ListedReplica]) -> Card:
     """Build an MCP ``server.json`` document with one ``remotes`` entry per distinct replica URL."""
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}

@@ -18,7 +18,7 @@ The timeout is long so that the demo also passes on slow machines.
 """
 
 
-async def run_agents_scenario(
+async def run_mcp_scenario(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
     """Start two replicas of an MCP server, call both, and then kill them one by one.

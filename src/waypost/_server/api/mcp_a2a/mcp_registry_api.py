@@ -11,7 +11,12 @@ from typing import Final
 
 import msgspec
 
-from waypost._server.api.agents.app import (
+from waypost._server.api.http_server.app import Handler, Response
+from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.requests import query_pairs, read_number
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.mcp_a2a.app import (
     DirectoryApi,
     cursor_at,
     document,
@@ -19,14 +24,9 @@ from waypost._server.api.agents.app import (
     position_of,
     read_time_ms,
 )
-from waypost._server.api.agents.cards import Card, server_json
-from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.agents.listings import AgentReplica, Listing
-from waypost._server.api.http_server.app import Handler, Response
-from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
-from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, read_number
-from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.mcp_a2a.cards import Card, server_json
+from waypost._server.api.mcp_a2a.directory import Directory
+from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing
 from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
@@ -46,7 +46,7 @@ _READ_ONLY: Final = (
 
 class _ServerVersion(msgspec.Struct, frozen=True):
     listing: Listing
-    live: list[AgentReplica]
+    live: list[ListedReplica]
     """A snapshot of the live replicas.
 
     The listing itself may change while the response is being built.
@@ -93,7 +93,7 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
 class McpRegistryApi(DirectoryApi):
     """The MCP registry API, mounted under ``/v0.1`` and ``/v0``."""
 
-    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: Directory) -> None:
         api, one = McpRegistryApi, "/servers/{name}/versions/{version}"
         paths: list[tuple[str, str, Handler]] = [
             ("GET", "/servers", api._list),

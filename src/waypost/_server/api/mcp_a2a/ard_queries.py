@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from waypost._server.api.agents.app import read_time_ms
-from waypost._server.api.agents.cards import Card
+from waypost._server.api.mcp_a2a.app import read_time_ms
+from waypost._server.api.mcp_a2a.cards import Card
 from waypost.errors import Invalid, none_of
 
 _Scalar = str | float | bool

@@ -1,6 +1,6 @@
 """Replicas that respond to protocol checks as a test specifies, and record all other requests.
 
-The SDKs' real servers are in ``tests/interop/deploy/test_agents_api.py``.
+The SDKs' real servers are in ``tests/interop/deploy/test_mcp_a2a_api.py``.
 """
 
 import asyncio

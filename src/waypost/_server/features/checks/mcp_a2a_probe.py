@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.agents.mcp_messages import SESSION_HEADER
 from waypost._protocol.health_checks import Check
+from waypost._protocol.mcp_a2a.mcp_messages import SESSION_HEADER
 from waypost._server.features.checks.probe_result import ProbeResult
 
 _INITIALIZE: Final = (

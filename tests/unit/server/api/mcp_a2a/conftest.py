@@ -2,7 +2,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.unit.server.api.agents.scripted import Scene, until
+from tests.unit.server.api.mcp_a2a.scripted import Scene, until
 from tests.unit.server.api.mounted import Mounted
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import waypost
 from tests.unit.integrations.replicas import until
-from tests.unit.server.api.agents.scripted import (
+from tests.unit.server.api.mcp_a2a.scripted import (
     CLOCK,
     OFFICIAL,
     STREAM,
@@ -16,8 +16,8 @@ from tests.unit.server.api.agents.scripted import (
     http_response,
 )
 from tests.unit.server.api.mounted import mounted
-from waypost._protocol.agents.descriptions import as_meta
-from waypost._server.api.agents import directory
+from waypost._protocol.mcp_a2a.descriptions import as_meta
+from waypost._server.api.mcp_a2a import directory
 from waypost._server.cluster.startup import NodeConfig
 
 EVER = "2000-01-01T00:00:00Z"
@@ -255,7 +255,7 @@ async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenar
 
 
 async def test_the_api_can_be_closed() -> None:
-    async with mounted(without=["agents"]) as server:
+    async with mounted(without=["mcp-a2a"]) as server:
         for path in ("/v0.1/servers/com.example/clock", "/agents", "/a2a/planner"):
             await server.request(path, 501)
         await server.request("/.well-known/ard.json", 404)

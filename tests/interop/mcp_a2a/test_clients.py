@@ -12,8 +12,8 @@ from tests.interop.consul.programs import python_command
 from tests.interop.deploy.fleet import fleet
 from tests.interop.deploy.trials import MCP_SERVER
 from tests.interop.program import installed
-from tests.unit.server.api.agents.scripted import Scene
-from tests.unit.server.api.agents.test_lists import AGENT
+from tests.unit.server.api.mcp_a2a.scripted import Scene
+from tests.unit.server.api.mcp_a2a.test_lists import AGENT
 
 pytestmark = pytest.mark.timeout(400)  # the first run installs them
 
