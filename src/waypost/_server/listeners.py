@@ -158,7 +158,7 @@ class HttpListener(Listener):
 
     async def start(self) -> None:
         self._publish("http", await self.server.start())
-        self._context.native.accept_tunnel = self.server.accept_tunnel
+        self._context.native.agent_apis.accept_tunnel = self.server.accept_tunnel
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
@@ -189,7 +189,7 @@ class NacosListener(Listener):
 
     async def start(self) -> None:
         node = self._context.node
-        node.clients.on_move.append(self.server.move_clients)
+        node.clients.on_move.append(self.server.clients.move_all)
         if address := await self.server.start(node.ports["http"]):
             self._context.publish("nacos", address)
 
@@ -216,7 +216,7 @@ class DnsListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
-        self._context.native.answer_dns = self.server.answer_agent
+        self._context.native.agent_apis.answer_dns = self.server.answer_agent
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
@@ -349,7 +349,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if nacos is not None:
         from waypost._server.api.nacos.app import NacosApi
 
-        apis["nacos"] = NacosApi(context.node, registry, nacos.view)
+        apis["nacos"] = NacosApi(context.node, registry, nacos.clients.view)
     if _is_enabled(config, "prometheus"):
         from waypost._server.api.prometheus.app import PrometheusApi
 

@@ -253,14 +253,14 @@ class RegistryController:
                 field="provider",
             )
         held = self._node.sessions.find(sessions.pop())
-        connection = None if held is None else held.connection
-        if not isinstance(connection, NativeConnection):
-            raise Invalid(
-                f"The provider {_shown(provider)} has no connection to the registry. Let its "
-                "lease expire, or deregister it.",
-                field="provider",
-            )
-        return connection
+        for connection in self._native.connections:
+            if held is not None and held.connection is connection.handler.session:
+                return connection
+        raise Invalid(
+            f"The provider {_shown(provider)} has no connection to the registry. Let its lease "
+            "expire, or deregister it.",
+            field="provider",
+        )
 
     # Inspection
 

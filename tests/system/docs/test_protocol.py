@@ -19,7 +19,7 @@ from tests.unit.server.api.native.world import opened
 from waypost import errors, model
 from waypost._protocol import commands, health_checks, rollouts, traffic, wire
 from waypost._protocol.frames import encode_frame
-from waypost._server.api.native import connection, handler
+from waypost._server.api.native import connection, framed_connection, handler
 from waypost._server.catalog import deduplication
 from waypost.model import _limits
 from waypost.testing._registry import TemporaryRegistry
@@ -144,7 +144,16 @@ def test_every_error_that_travels_is_told_and_whether_to_ask_again() -> None:
 def test_every_limit_is_what_the_code_has() -> None:
     documented = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
     known: dict[str, Any] = {}
-    for module in (health_checks, connection, handler, model, deduplication, wire, _limits):
+    for module in (
+        health_checks,
+        connection,
+        framed_connection,
+        handler,
+        model,
+        deduplication,
+        wire,
+        _limits,
+    ):
         known |= vars(module)
 
     assert documented == {name: known[name] for name in documented}

@@ -166,7 +166,7 @@ async def test_agent_is_no_open_resolver(server: Mounted, client: str, may_recur
     async def echo(request: AgentQuery, _: str) -> bytes:
         return request.query
 
-    server.server.native.answer_dns = echo
+    server.server.native.agent_apis.answer_dns = echo
     query, replies = dns.message.make_query("example.com", "A").to_wire(), asyncio.Queue[bytes]()
     question = read_query(query)
     assert isinstance(question, Question)

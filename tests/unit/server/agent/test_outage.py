@@ -302,7 +302,7 @@ async def test_write_that_crosses_the_shutdown_of_its_node_is_safe_to_repeat(
     assert listener is not None
     async with running(server.server.native_address) as agent:
         await agent.get("status/leader")
-        for connection in list(listener.server.connections):
+        for connection in list(listener.server.connections.open):
             connection.close()
 
         with pytest.raises(NotSent):

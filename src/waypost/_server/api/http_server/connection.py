@@ -18,13 +18,14 @@ import time
 from collections import deque
 from collections.abc import Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 from urllib.parse import unquote_to_bytes
 
 import httptools
 
+from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.eager_task import EagerTask
-from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
+from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX, RepeatedRequests
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
     ClientGone,
@@ -34,19 +35,32 @@ from waypost._server.api.http_server.request import (
 )
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
-from waypost._server.registry.auth.connections import host_of
+from waypost._server.registry.auth.connections import ConnectionTracker, host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.transport.fd_limits import Files
 from waypost.errors import Overloaded
-from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
-
-if TYPE_CHECKING:
-    from waypost._server.api.http_server.server import HttpServer
+from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
 
+CONNECTIONS_MAX: Final = 16_384
+"""The maximum number of open HTTP connections.
+
+This limit bounds memory use on systems where the open-file limit is very high.
+"""
+IDLE_MS: Final = 620_000
+"""How long a connection may stay idle between requests.
+
+If the server closes a connection just as the client sends a request, the request fails, and clients
+do not retry a PUT. To let the client close first, this timeout is longer than the idle timeouts of
+common clients: 90 s in Go, 5 minutes in OkHttp and Prometheus, and 10 minutes in Google's load
+balancers. ``CONNECTIONS_MAX`` limits the cost of idle connections.
+"""
+_UNFINISHED_HEAD_BYTES_MAX: Final = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
+"""The size at which an unfinished head is cut off. It includes separators and slack."""
 LINGER_S: Final = 2.0
 """How long the server keeps reading and discarding input before it closes a connection.
 
@@ -81,12 +95,42 @@ _PERCENT: Final = ord("%")
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
+class Dispatcher(Protocol):
+    """The handler of the requests to an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
+
+    connection_tracker: ConnectionTracker
+
+    def at_once(self, request: Request) -> AtOnce: ...
+
+    async def serve(self, request: Request) -> None: ...
+
+    def close(self) -> None: ...
+
+    def abandon(self) -> None: ...
+
+
+class HttpConnections:
+    """The open connections of one server, and the state that they share."""
+
+    def __init__(self, dispatcher: Dispatcher, files: Files) -> None:
+        self.dispatcher = dispatcher
+        self._files = files
+        self.open: set[HttpConnection] = set()
+        self.repeated = RepeatedRequests()
+        self.is_closing = False
+
+    @property
+    def is_full(self) -> bool:
+        """True if the server cannot accept another connection."""
+        return len(self.open) >= CONNECTIONS_MAX or not self._files.admit("http")
+
+
 class HttpConnection(asyncio.Protocol):
     """The server side of one HTTP connection."""
 
     def __init__(
         self,
-        server: "HttpServer",
+        connections: HttpConnections,
         *,
         is_tls: bool = False,
         operator: Principal | None = None,
@@ -97,9 +141,9 @@ class HttpConnection(asyncio.Protocol):
         If ``operator`` is set, all requests run as that principal. If ``agent`` is set, all
         requests come from that agent's machine.
         """
-        self._server = server
+        self._connections = connections
         self._scheme = "https" if is_tls else "http"
-        self._dispatcher = server.dispatcher
+        self._dispatcher = connections.dispatcher
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
         self._unparsed: deque[bytes] = deque()
@@ -156,7 +200,7 @@ class HttpConnection(asyncio.Protocol):
             operator=self._operator,
             agent=self._agent,
         )
-        if self._server.is_full:
+        if self._connections.is_full:
             self._refuse(503, "This node has reached its connection limit. Try another node.")
             return
         if self._operator is None:
@@ -165,8 +209,8 @@ class HttpConnection(asyncio.Protocol):
             except Overloaded as error:
                 self._refuse(429, error.message)
                 return
-        self._server.connections.add(self)
-        self._timer = self._loop.call_later(self._server.idle_s, self._check_idle)
+        self._connections.open.add(self)
+        self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_discarding = True
@@ -191,7 +235,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.close()
 
     def _release(self) -> None:
-        self._server.connections.discard(self)
+        self._connections.open.discard(self)
         self._client.info.leave()
         if self._timer is not None:
             self._timer.cancel()
@@ -220,7 +264,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _check_idle(self) -> None:
         """Close the connection if it has been idle for too long, or schedule the next check."""
-        left_s = self._server.idle_s
+        left_s = IDLE_MS / 1000
         if not self._requests:
             left_s += self._idle_since_s - self._loop.time()
         if left_s > 0:
@@ -281,7 +325,7 @@ class HttpConnection(asyncio.Protocol):
         # The data of a request with an unknown method names a substitute, so bypass the cache.
         is_between = not (was_in_request or self._requests or self._drained or self._method)
         self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
-        if self._chunk and (head := self._server.repeated.get(data)) is not None:
+        if self._chunk and (head := self._connections.repeated.get(data)) is not None:
             request = Request(self, self._client, head)
             request.is_complete = True
             self._requests.append(request)
@@ -317,7 +361,7 @@ class HttpConnection(asyncio.Protocol):
     def _check_head(self, received: int) -> None:
         """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
         self._head_bytes += received
-        if self._head_bytes > self._server.head_bytes_max or self._header_count > HEADER_FIELDS_MAX:
+        if self._head_bytes > _UNFINISHED_HEAD_BYTES_MAX or self._header_count > HEADER_FIELDS_MAX:
             self._refuse(
                 431,
                 f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
@@ -383,7 +427,7 @@ class HttpConnection(asyncio.Protocol):
         self._reading = Request(self, self._client, head)
         self._requests.append(self._reading)
         if self._chunk and not head.has_body:
-            self._server.repeated.keep(self._chunk, head)
+            self._connections.repeated.keep(self._chunk, head)
 
     def on_body(self, body: bytes) -> None:
         if self._reading is not None:
@@ -589,7 +633,7 @@ class HttpConnection(asyncio.Protocol):
         if self._held_bytes:
             self._held_bytes = 0
             self._client.info.hold(UNFINISHED, 0)
-        if not request.keeps or self._server.is_closing or request is self._reading:
+        if not request.keeps or self._connections.is_closing or request is self._reading:
             self._end()
             return
         self._idle_since_s = self._loop.time()

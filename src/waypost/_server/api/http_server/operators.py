@@ -87,7 +87,7 @@ class _FirstBytes(asyncio.Protocol):
             transport.close()
         elif uid is not None and server.http is not None:
             operator = OperatorPrincipal(server.node, protocol=SOCKET, uid=uid)
-            connection = HttpConnection(server.http, operator=operator)
+            connection = HttpConnection(server.http.connections, operator=operator)
             transport.set_protocol(connection)
             connection.connection_made(transport)
             connection.data_received(data)

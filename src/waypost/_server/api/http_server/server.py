@@ -5,15 +5,11 @@ import logging
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
-from waypost._server.api.http_server.app import AtOnce
-from waypost._server.api.http_server.connection import HttpConnection
-from waypost._server.api.http_server.repeated import RepeatedRequests
-from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.connection import Dispatcher, HttpConnection, HttpConnections
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import (
@@ -24,23 +20,9 @@ from waypost._server.transport.tls_listener import (
     listen_on_loopback,
 )
 from waypost.errors import Unavailable
-from waypost.model._limits import HEAD_BYTES_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
 
-CONNECTIONS_MAX: Final = 16_384
-"""The maximum number of open HTTP connections.
-
-This limit bounds memory use on systems where the open-file limit is very high.
-"""
-IDLE_MS: Final = 620_000
-"""How long a connection may stay idle between requests.
-
-If the server closes a connection just as the client sends a request, the request fails, and clients
-do not retry a PUT. To let the client close first, this timeout is longer than the idle timeouts of
-common clients: 90 s in Go, 5 minutes in OkHttp and Prometheus, and 10 minutes in Google's load
-balancers. ``CONNECTIONS_MAX`` limits the cost of idle connections.
-"""
 UNREAD_MS: Final = 30_000
 """How long a client may leave sent data unread before the kernel drops the connection.
 
@@ -69,20 +51,6 @@ A short interval avoids delaying the shutdown.
 """
 
 
-class Dispatcher(Protocol):
-    """The handler of the requests to an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
-
-    connection_tracker: ConnectionTracker
-
-    def at_once(self, request: Request) -> AtOnce: ...
-
-    async def serve(self, request: Request) -> None: ...
-
-    def close(self) -> None: ...
-
-    def abandon(self) -> None: ...
-
-
 class HttpServer:
     """The HTTP and HTTPS listeners of one node or agent."""
 
@@ -100,24 +68,13 @@ class HttpServer:
         """
         self._suits = suits
         self.dispatcher = dispatcher
-        self._files = files
-        self.connections: set[HttpConnection] = set()
-        self.repeated = RepeatedRequests()
-        self.is_closing = False
-        self.idle_s = IDLE_MS / 1000
-        self.head_bytes_max = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
-        """The size at which an unfinished head is cut off. It includes separators and slack."""
+        self.connections = HttpConnections(dispatcher, files)
         self._host = host
         self._port = port
         self._servers: list[asyncio.Server] = []
         self._tls_listeners: list[TlsListener] = []
         self._is_accepting = False
         self._connecting: set[asyncio.Task[None]] = set()
-
-    @property
-    def is_full(self) -> bool:
-        """True if the server cannot accept another connection."""
-        return len(self.connections) >= CONNECTIONS_MAX or not self._files.admit("http")
 
     async def start(self) -> tuple[str, int]:
         """Start listening and return the bound host and port.
@@ -141,12 +98,12 @@ class HttpServer:
         if not self._is_accepting and scheduler().is_busy:
             self._is_accepting = True
             scheduler().defer(partial(self._accept_backlog, listener), Priority.URGENT)
-        return HttpConnection(self)
+        return HttpConnection(self.connections)
 
     def _accept_backlog(self, listener: socket.socket) -> None:
         self._is_accepting, loop = False, asyncio.get_running_loop()
         for _ in range(_ACCEPTED_AT_ONCE):
-            if self.is_closing:
+            if self.connections.is_closing:
                 return
             try:
                 client, _ = listener.accept()
@@ -159,22 +116,22 @@ class HttpServer:
     async def _connect(self, client: socket.socket) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                partial(HttpConnection, self), client
+                partial(HttpConnection, self.connections), client
             )
         except OSError:  # The client has already disconnected.
             client.close()
 
     def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> HttpConnection:
         """Create the protocol for a connection that an agent has opened on the native port."""
-        if self.is_closing:
+        if self.connections.is_closing:
             raise Unavailable("This node is shutting down. Try another node.")
-        return HttpConnection(self, is_tls=is_tls, agent=agent)
+        return HttpConnection(self.connections, is_tls=is_tls, agent=agent)
 
     def start_tls(
         self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
         """Start listening for HTTPS on a separate port, and return the bound host and port."""
-        make = partial(HttpConnection, self, is_tls=True)
+        make = partial(HttpConnection, self.connections, is_tls=True)
         self._tls_listeners = [
             TlsListener(each, handshakes, certificate.context, make) for each in self._listen(port)
         ]
@@ -204,7 +161,7 @@ class HttpServer:
         """
         if not self._servers:
             return
-        self.is_closing = True
+        self.connections.is_closing = True
         self.dispatcher.close()
         for server in self._servers:
             server.close()
@@ -212,17 +169,17 @@ class HttpServer:
             listener.close()
         deadline_s = asyncio.get_running_loop().time() + STOP_S
         await asyncio.gather(*self._connecting)
-        while self.connections and asyncio.get_running_loop().time() < deadline_s:
-            for connection in list(self.connections):
+        while self.connections.open and asyncio.get_running_loop().time() < deadline_s:
+            for connection in list(self.connections.open):
                 connection.close()
             await asyncio.sleep(_STEP_S)
         self.dispatcher.abandon()
-        if self.connections:
+        if self.connections.open:
             log.info(
                 "Aborting %d connections whose clients have not read their last responses.",
-                len(self.connections),
+                len(self.connections.open),
             )
-        for connection in list(self.connections):
+        for connection in list(self.connections.open):
             connection.abort()
         while self._servers:
             await self._servers.pop().wait_closed()

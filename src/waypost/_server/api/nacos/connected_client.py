@@ -11,19 +11,21 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
 from waypost._server.api.nacos import configs, payloads
-from waypost._server.api.nacos.catalog_view import HostList, page_of
-from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection
+from waypost._server.api.nacos.catalog_view import CatalogView, HostList, page_of
+from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection, Stages
 from waypost._server.api.nacos.logins import token_hash_of
 from waypost._server.api.nacos.payloads import InstanceRequest, Message, success
+from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.api.nacos.standby import Standby
 from waypost._server.api.nacos.subscriptions import (
     ConfigSubscription,
+    Pusher,
     ServiceSubscription,
     Subscriber,
 )
@@ -33,7 +35,9 @@ from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ep
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry, write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
@@ -48,9 +52,6 @@ from waypost.errors import (
     WaypostError,
 )
 from waypost.model import Attachment, Record, SessionId
-
-if TYPE_CHECKING:
-    from waypost._server.api.nacos.server import NacosServer
 
 log = logging.getLogger("waypost.api.nacos")
 
@@ -81,6 +82,11 @@ _SILENT_NS: Final = 30_000_000_000
 
 A working client sends a health check every 5 s, so it never reaches this timeout.
 """
+_TICK_S: Final = 1.0
+"""The interval between checks for idle connections and unacknowledged pushes.
+
+The timeouts involved are several seconds long, so checking once per second is precise enough.
+"""
 _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
@@ -90,13 +96,76 @@ _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
 _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
 
+class ConnectedClients:
+    """The Nacos gRPC connections of one node, and the state that they share."""
+
+    def __init__(self, node: Node, registry: NodeRegistry) -> None:
+        self.node = node
+        self.registry = registry
+        self.view = CatalogView(registry.unfiltered, node.wall_ms)
+        self.registrations = Registrations(node, registry)
+        self.stages = Stages()
+        self.pusher = Pusher(node.clock)
+        self.open: set[ConnectedClient] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_ticking = self._is_closed = False
+        node.on_new_access.append(self._reauthorize)
+        node.files.refused[NACOS] = 0
+        registry.count_also(self._metrics)
+
+    async def close(self) -> None:
+        """Close all connections, reject new ones, and cancel the background tasks."""
+        self._is_closed = True
+        self.move_all()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def move_all(self) -> None:
+        """Close all connections, so that each client fails over to its next node."""
+        for client in list(self.open):
+            client.send_away()
+
+    def admit(self, client: "ConnectedClient") -> None:
+        if self._is_closed or not self.node.files.admit(NACOS):
+            raise Unavailable("This node is not accepting new connections.")
+        self.open.add(client)
+        if not self._is_ticking:
+            self._is_ticking = True
+            self.run(self._tick())
+
+    def run(self, work: Coroutine[None, None, None]) -> None:
+        """Run a coroutine in a background task.
+
+        The task keeps running if the client disconnects, and is canceled when the server stops.
+        """
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _tick(self) -> None:
+        while self.open:
+            await asyncio.sleep(_TICK_S)
+            now_ns = self.node.clock()
+            async for client in cooperatively(list(self.open)):
+                client.tick(now_ns)
+        self._is_ticking = False
+
+    def _reauthorize(self) -> None:
+        for client in list(self.open):
+            client.reauthorize()
+
+    def _metrics(self) -> list[Metric]:
+        return [metric("waypost_nacos_connections", len(self.open))]
+
+
 class ConnectedClient(GrpcConnection):
     """The connection of one Nacos gRPC client."""
 
-    def __init__(self, server: "NacosServer") -> None:
-        super().__init__(server.node.clock, server.stages)
-        self._server = server
-        self._node = server.node
+    def __init__(self, clients: ConnectedClients) -> None:
+        super().__init__(clients.node.clock, clients.stages)
+        self._clients = clients
+        self._node = clients.node
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
@@ -128,7 +197,7 @@ class ConnectedClient(GrpcConnection):
         self.client_info = self._node.connection_tracker.enter_by(NACOS, transport)
         try:
             self.client_info.count_as_unauthenticated()
-            self._server.admit(self)
+            self._clients.admit(self)
         except Unavailable:
             self.close()
 
@@ -136,7 +205,7 @@ class ConnectedClient(GrpcConnection):
         self.is_closed = True
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
-        self._server.clients.discard(self)
+        self._clients.open.discard(self)
         self.client_info.leave()
         if self._subscriber is not None:
             self._subscriber.close()
@@ -146,7 +215,7 @@ class ConnectedClient(GrpcConnection):
         # Remove the client's instances, unless this node has lost quorum. Without quorum, the
         # client is probably failing over to another node, so its instances should stay registered.
         if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
-            self._server.run(self._end_sessions())
+            self._clients.run(self._end_sessions())
 
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""
@@ -180,7 +249,7 @@ class ConnectedClient(GrpcConnection):
             if type(received) is payloads.Acknowledgement and received.result_code == 200:
                 self._subscriber.acknowledged(received.request_id or "")
         elif type(received) is payloads.ConnectionSetupRequest:
-            self._subscriber = Subscriber(self._server.pusher, self)
+            self._subscriber = Subscriber(self._clients.pusher, self)
             if "Python" in (received.client_version or ""):
                 self._lease_ms = PYTHON_LEASE_MS
             # Only acknowledge the setup if the client sent an ability table. Older clients send
@@ -249,11 +318,11 @@ class ConnectedClient(GrpcConnection):
             return _HEALTHY
         principal = self._principal_of(token)
         if isinstance(request, _NAMING_READS):
-            hosts = self._server.view.host_list(request.name(), principal)
+            hosts = self._clients.view.host_list(request.name(), principal)
             if not hosts.is_costly:
                 return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
-            return success(kind, **configs.query(self._server.registry, request, principal))
+            return success(kind, **configs.query(self._clients.registry, request, principal))
         # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
         # counting a call when the client cancels it, even if the server is still processing the
         # call.
@@ -263,7 +332,7 @@ class ConnectedClient(GrpcConnection):
                 "responses."
             )
         if not isinstance(request, _NAMING_WRITES):
-            self._server.run(self._respond_later(call, request, principal))
+            self._clients.run(self._respond_later(call, request, principal))
         elif self._writes.waiting or not self._offer(call, request, principal):
             self._enqueue(partial(self._write_in_turn, call, request, principal))
         self._in_flight += 1
@@ -287,7 +356,7 @@ class ConnectedClient(GrpcConnection):
         PROTOCOL.set(NACOS)
         try:
             if isinstance(request, _NAMING_READS):
-                hosts = self._server.view.host_list(request.name(), principal)
+                hosts = self._clients.view.host_list(request.name(), principal)
                 await hosts.prepare()
                 response = self._read(request, hosts, principal)
             else:
@@ -307,7 +376,7 @@ class ConnectedClient(GrpcConnection):
 
     async def _perform(self, request: Message, principal: Principal | None) -> dict[str, object]:
         """Execute a request and return the fields of its response."""
-        server = self._server
+        clients = self._clients
         match request:
             case InstanceRequest(type="deregisterInstance"):
                 await self._deregister(request.name(), request.host())
@@ -316,32 +385,32 @@ class ConnectedClient(GrpcConnection):
                 name, host = request.name(), request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
                 # As in Nacos, a registration replaces the connection's other hosts in the service.
-                if server.registrations.holds_others(name, host, session):
-                    await server.registrations.replace_all(name, [host], session)
+                if clients.registrations.holds_others(name, host, session):
+                    await clients.registrations.replace_all(name, [host], session)
                 else:
                     sender = self.client_info.address
-                    await server.registrations.register(name, host, session, sender)
+                    await clients.registrations.register(name, host, session, sender)
                 if self._standby is not None and host.ephemeral:
                     self._standby.forget_service(name, but={id_of(name, host)})
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []
-                await server.registrations.replace_all(
+                await clients.registrations.replace_all(
                     name, hosts, await self._session_of(principal)
                 )
                 if self._standby is not None:
                     self._standby.forget_service(name, but={id_of(name, each) for each in hosts})
                 return {"type": "batchRegisterInstance"}
             case payloads.ServiceListRequest():
-                names = await server.view.names(request.namespace, request.group_name, principal)
+                names = await clients.view.names(request.namespace, request.group_name, principal)
                 page = page_of(names, request.page_no, request.page_size)
                 return {"count": len(names), "serviceNames": page}
             case payloads.ConfigBatchListenRequest():
                 return {"changedConfigs": await self._listen(request, principal)}
             case payloads.ConfigPublishRequest():
-                await configs.publish(server.registry, request)
+                await configs.publish(clients.registry, request)
             case payloads.ConfigRemoveRequest():
-                await configs.remove(server.registry, request)
+                await configs.remove(clients.registry, request)
             case _:
                 raise payloads.NotServed("This message must be sent on the bidirectional stream.")
         return {}
@@ -378,7 +447,7 @@ class ConnectedClient(GrpcConnection):
         sent.
         """
         changed: list[dict[str, str]] = []
-        reads = self._server.registry.view(principal)
+        reads = self._clients.registry.view(principal)
         async for known in cooperatively(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
@@ -398,7 +467,7 @@ class ConnectedClient(GrpcConnection):
     def _enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
         self._writes.waiting.append(write)
         if len(self._writes.waiting) == 1:
-            self._server.run(self._writes.run())
+            self._clients.run(self._writes.run())
 
     async def _write_in_turn(
         self, call: int, request: Message, principal: Principal | None
@@ -412,7 +481,7 @@ class ConnectedClient(GrpcConnection):
         await self._respond_later(call, request, principal)
 
     async def _deregister(self, name: NacosName, host: Host) -> None:
-        registrations = self._server.registrations
+        registrations = self._clients.registrations
         host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
         stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
@@ -424,7 +493,7 @@ class ConnectedClient(GrpcConnection):
         holder = None if owned is None else owned.connection
         if holder is self:
             await registrations.remove(record)
-        elif not stood_by and holder not in self._server.clients:
+        elif not stood_by and holder not in self._clients.open:
             await registrations.remove_unless_alive(record)
 
     async def _register_again(self) -> None:
@@ -452,7 +521,7 @@ class ConnectedClient(GrpcConnection):
         session, host = self._sessions.get(principal), request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
-        name, registrations = request.name(), self._server.registrations
+        name, registrations = request.name(), self._clients.registrations
         if (
             self._standby is not None
             or name in self._offered.values()
@@ -530,5 +599,5 @@ class ConnectedClient(GrpcConnection):
             return
         if self._standby is None:
             on_change = partial(self._enqueue, self._register_again)
-            self._standby = Standby(self._server.registry.unfiltered, on_change)
+            self._standby = Standby(self._clients.registry.unfiltered, on_change)
         self._standby.add(record)

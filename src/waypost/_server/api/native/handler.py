@@ -14,7 +14,7 @@ invalid, none of the commands is proposed.
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -28,8 +28,10 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
+from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.commands import prepare_commands
+from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
@@ -45,7 +47,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import pause
-from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport import peer_frames
 from waypost.errors import (
     Denied,
@@ -59,9 +61,6 @@ from waypost.errors import (
 )
 from waypost.model import LoadReport, validate_instance_id, validate_query, validate_service
 from waypost.model._limits import CLIENT_CHARS_MAX, DRAIN_MS_MAX, STRING_CHARS_MAX
-
-if TYPE_CHECKING:
-    from waypost._server.api.native.connection import NativeConnection
 
 TASKS_MAX: Final = 256
 """The maximum number of long-running requests in progress per connection.
@@ -111,10 +110,10 @@ class RequestHandler:
 
     __slots__ = (
         "_across",
+        "_agent_apis",
         "_audit_chunks",
         "_backup",
         "_connection",
-        "_is_catching_up",
         "_node",
         "_principal",
         "_reads",
@@ -127,8 +126,15 @@ class RequestHandler:
         "session",
     )
 
-    def __init__(self, connection: "NativeConnection", node: Node, registry: NodeRegistry) -> None:
+    def __init__(
+        self,
+        connection: FramedConnection,
+        node: Node,
+        registry: NodeRegistry,
+        agent_apis: AgentApis,
+    ) -> None:
         self._connection = connection
+        self._agent_apis = agent_apis
         self._node = node
         self._registry = registry
         self._reads: ReadView
@@ -138,10 +144,9 @@ class RequestHandler:
         """
         self._across: ReadView
         """The data of all sites, filtered by the client's permissions."""
-        self._watches = NativeWatches(connection, node)
-        self._is_catching_up = False
         self._tasks: set[asyncio.Task[None]] = set()
         self.session = ConnectionSession(connection, node, registry, self)
+        self._watches = NativeWatches(connection, self.session, node)
         self._backup = Backup(registry)
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
@@ -186,23 +191,15 @@ class RequestHandler:
 
     def catch_up(self) -> None:
         """Send pending watch updates until none are left or the write buffer is full."""
-        self._is_catching_up = False
         self._watches.catch_up()
-
-    def catch_up_soon(self) -> None:
-        """Schedule ``catch_up`` for a later time slice."""
-        if not self._is_catching_up:
-            self._is_catching_up = True
-            scheduler().defer(self.catch_up)
 
     def end(self, *, is_node_leaving: bool) -> None:
         self._watches.end_all()
         self._backup.end()
         for task in self._tasks:
             task.cancel()
-        has_moved = self._node.owned(self.session.id) is None
-        if self.session.id and not is_node_leaving and not has_moved:
-            self._node.disconnected(self._connection, self.session.id)
+        if not is_node_leaving:
+            self.session.disconnected()
 
     def reconsider(self) -> None:
         """Recheck the client's permissions, and close the connection if access has been revoked."""
@@ -378,7 +375,7 @@ class RequestHandler:
         else:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
-            answer = partial(self._connection.server.answer_dns, query, self._client_address)
+            answer = partial(self._agent_apis.answer_dns, query, self._client_address)
             self._respond_later(frame_id, wire.PIECE, answer, len(body))
 
     def _load(self, frame_id: int, load: LoadReport) -> None:

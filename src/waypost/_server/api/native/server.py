@@ -12,18 +12,15 @@ lease expires.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, NoReturn
+from typing import Final
 
-from waypost._protocol.wire import AgentQuery
+from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.connection import NativeConnection
-from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.port import NativePort
-from waypost.errors import Unavailable
 
 _IDLE_CHECK_S: Final = 1.0
 """The interval between checks for idle connections.
@@ -69,13 +66,6 @@ to another node, so shutdown continues without them.
 """
 
 
-def _not_served(*_: object) -> NoReturn:
-    raise Unavailable(
-        "This node is still starting, or the API that the agent needs is disabled. Start the "
-        "nodes without '--without dns' and '--without consul'."
-    )
-
-
 class NativeServer:
     """The native API server of one node."""
 
@@ -93,10 +83,7 @@ class NativeServer:
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
-        self.accept_tunnel: Callable[[ForwardingAgent, bool], asyncio.Protocol] = _not_served
-        """Returns the protocol for an agent's HTTP connection, given whether it uses TLS."""
-        self.answer_dns: Callable[[AgentQuery, str], Coroutine[Any, Any, bytes]] = _not_served
-        """Returns the reply to the DNS query of an agent, given the agent's IP address."""
+        self.agent_apis = AgentApis()
 
     @property
     def connections(self) -> list[NativeConnection]:
@@ -126,7 +113,9 @@ class NativeServer:
             connection.handler.reconsider()
 
     def _enter(self) -> NativeConnection:
-        return NativeConnection(self._node, self._registry, self)
+        return NativeConnection(
+            self._node, self._registry, self.agent_apis, on_open=self._entered, on_close=self._left
+        )
 
     def move_clients(self) -> None:
         """Ask every client to move to another node, while this node keeps running."""
@@ -199,14 +188,14 @@ class NativeServer:
         if self._native_port is not None:
             self._native_port.close()
 
-    def entered(self, connection: NativeConnection) -> None:
+    def _entered(self, connection: NativeConnection) -> None:
         self._connections.add(connection)
         self._all_left.clear()
         # This connection was accepted just before the port closed, so shutdown has missed it.
         if self._has_stopped:
             connection.abort()
 
-    def left(self, connection: NativeConnection) -> None:
+    def _left(self, connection: NativeConnection) -> None:
         self._connections.discard(connection)
         self._send_going(1)
         if not self._connections:

@@ -1,9 +1,8 @@
 """Attach and detach the session of one native-protocol connection."""
 
-from typing import TYPE_CHECKING
-
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_part
+from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import Principal
@@ -11,11 +10,8 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.replica import Owner
 from waypost.errors import Invalid, UnknownSession, WaypostError
-from waypost.model import Attachment, validate_ttl
+from waypost.model import Attachment, Record, validate_ttl
 from waypost.model._limits import SESSION_CHARS_MAX
-
-if TYPE_CHECKING:
-    from waypost._server.api.native.connection import NativeConnection
 
 
 class ConnectionSession:
@@ -33,7 +29,7 @@ class ConnectionSession:
     )
 
     def __init__(
-        self, connection: "NativeConnection", node: Node, registry: NodeRegistry, handler: Owner
+        self, connection: FramedConnection, node: Node, registry: NodeRegistry, handler: Owner
     ) -> None:
         """``handler`` sends the responses that are the same as those of an ordinary write."""
         self._connection = connection
@@ -101,11 +97,11 @@ class ConnectionSession:
         if isinstance(outcome, int):
             self.id = attach.session
             node.own_session(
-                attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, connection
+                attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, self
             )
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:
-                node.disconnected(connection, attach.session)
+                node.disconnected(self, attach.session)
         holds = self._registry.holdings(attach.session)
         connection.send(
             wire.OUTCOMES, request_id, wire.encode(wire.Attached(revision, outcomes, holds))
@@ -133,7 +129,29 @@ class ConnectionSession:
         if self.id == session:
             self.id = ""
 
-    def moved(self) -> None:
+    def disconnected(self) -> None:
+        """Start the grace period, unless the session has ended or moved to another node."""
+        if self.id and self._node.owned(self.id) is not None:
+            self._node.disconnected(self, self.id)
+
+    # The methods of ``SessionConnection``, through which the node manages the lease
+
+    @property
+    def last_contact_ns(self) -> int:
+        return self._connection.last_contact_ns
+
+    def ping(self) -> None:
+        self._connection.ping()
+
+    def superseded(self, record: Record, by: int) -> None:
+        """Notify the client that another session has replaced one of its instances."""
+        # Skip the notification if the incarnation is unchanged. In that case, the same provider has
+        # registered the instance again.
+        if by != record.instance.incarnation:
+            holding = wire.Holding(record.instance.service, record.instance.id, by)
+            self._connection.send(wire.SUPERSEDED, 0, wire.encode(holding))
+
+    def session_moved(self) -> None:
         """Notify the client that another connection has taken over its session.
 
         The client can attach the session again if the takeover was not intended.
@@ -141,7 +159,7 @@ class ConnectionSession:
         self._connection.send(wire.MOVED, 0, wire.encode(self.name))
         self.id = ""
 
-    def expired(self) -> None:
+    def session_expired(self) -> None:
         """Close the connection because the session's lease has expired.
 
         Otherwise, the client would assume that its instances are still registered.

@@ -1,15 +1,17 @@
 """Send watch updates over a native connection, as frames that carry the watch id."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants
 from waypost._protocol.routing import RoutingRule
+from waypost._server.api.native.framed_connection import FramedConnection
+from waypost._server.api.native.session import ConnectionSession
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.limits import Usage
@@ -21,9 +23,6 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
-
-if TYPE_CHECKING:
-    from waypost._server.api.native.connection import NativeConnection
 
 SNAPSHOT_PART_BYTES: Final = 1 << 20
 """The size at which a snapshot frame ends, even if it has room for more records.
@@ -40,6 +39,7 @@ class NativeWatch:
     """
 
     __slots__ = (
+        "_catch_up_soon",
         "_connection",
         "_id",
         "_rule",
@@ -53,9 +53,19 @@ class NativeWatch:
     )
 
     def __init__(
-        self, connection: "NativeConnection", watch_id: int, reads: ReadView, ruled: str = ""
+        self,
+        connection: FramedConnection,
+        watch_id: int,
+        reads: ReadView,
+        ruled: str,
+        catch_up_soon: Callable[[], None],
     ) -> None:
-        """Create a watch. ``ruled`` is the service whose routing rule the client wants, if any."""
+        """Create a watch.
+
+        ``ruled`` is the service whose routing rule the client wants, if any. ``catch_up_soon``
+        schedules the next call of ``send_next_part``.
+        """
+        self._catch_up_soon = catch_up_soon
         self._connection = connection
         self._ruled = ruled
         self._rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
@@ -107,7 +117,7 @@ class NativeWatch:
         self._unsent = (revision, left, rows) if left else None
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
         if left:
-            self._connection.handler.catch_up_soon()
+            self._catch_up_soon()
 
     def send_changes(self, batch: ChangeBatch) -> None:
         """Send a batch of changes to the client.
@@ -148,15 +158,28 @@ class NativeWatch:
 class NativeWatches:
     """The open watches of one connection, keyed by watch id."""
 
-    __slots__ = ("_connection", "_node", "_open", "_opened_ns", "_usage", "_was_limited")
+    __slots__ = (
+        "_connection",
+        "_is_catching_up",
+        "_node",
+        "_open",
+        "_opened_ns",
+        "_session",
+        "_usage",
+        "_was_limited",
+    )
 
-    def __init__(self, connection: "NativeConnection", node: Node) -> None:
+    def __init__(
+        self, connection: FramedConnection, session: ConnectionSession, node: Node
+    ) -> None:
         self._connection = connection
+        self._session = session
         self._node = node
         self._open: dict[int, NativeWatch] = {}
         self._opened_ns = node.clock()
         self._usage: Usage | None = None
         self._was_limited = False
+        self._is_catching_up = False
 
     @property
     def have_confirmed(self) -> bool:
@@ -209,7 +232,9 @@ class NativeWatches:
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
         ruled = service if watch.rule else ""
-        native = NativeWatch(self._connection, watch_id, reads.across_sites(), ruled)
+        native = NativeWatch(
+            self._connection, watch_id, reads.across_sites(), ruled, self._catch_up_soon
+        )
         self._open[watch_id], native.size = native, size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants
@@ -249,7 +274,7 @@ class NativeWatches:
 
     def consumer_name(self, principal: Principal | None, claimed: str) -> str:
         """Return the client's first registered service, or else its identity or its own name."""
-        session_id = self._connection.handler.session.id
+        session_id = self._session.id
         session = self._node.catalog.sessions.find(session_id) if session_id else None
         if session is not None and session.held:
             return session.held[0]
@@ -279,15 +304,22 @@ class NativeWatches:
 
     def catch_up(self) -> None:
         """Send pending updates for each watch until none are left or the write buffer is full."""
+        self._is_catching_up = False
         for native in list(self._open.values()):
             if self._connection.is_slow:
                 break
             if native.is_behind and not scheduler().has_time():
-                self._connection.handler.catch_up_soon()
+                self._catch_up_soon()
                 break
             native.send_next_part()
             if not native.is_slow:
                 native.reads.resume_watch(native.watcher)
+
+    def _catch_up_soon(self) -> None:
+        """Schedule ``catch_up`` for a later time slice."""
+        if not self._is_catching_up:
+            self._is_catching_up = True
+            scheduler().defer(self.catch_up)
 
     def end_all(self) -> None:
         for watch_id in list(self._open):

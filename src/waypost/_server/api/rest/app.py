@@ -22,16 +22,12 @@ from waypost._server.api.http_server.router import PathRoutes, Router, with_head
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import login
 from waypost._server.api.rest.bodies import decode
-from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.call import Call, RestState
 from waypost._server.api.rest.errors import error_response
 from waypost._server.api.rest.handlers import etag, has_current, service_response
-from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVICES_PATH
-from waypost._server.api.rest.streams import EventStreams
-from waypost._server.features.checks.reachability import BackgroundTests
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import is_large
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
@@ -48,6 +44,7 @@ The cache is cleared when it is full. Without extra entries, removing a few serv
 whole cache.
 """
 _NO_QUERY: Final = Parameters(b"", ())
+_OPENAPI: Final = document(OPERATIONS)
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 
@@ -64,21 +61,13 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 class RestApi(HttpApi[Operation]):
     """The REST API of one node."""
 
-    openapi = document(OPERATIONS)
-    """The encoded OpenAPI document."""
-
     def __init__(self, registry: NodeRegistry, reads: ReadView) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
         router = Router([*with_heads(others), *streams], {"service": _SERVICE})
         super().__init__(router, reads)
-        self.registry = registry
+        self.state = RestState(registry, _OPENAPI)
         self._has_sites = bool(self.reads.site_names)
-        self.metrics = HttpMetrics()
-        self.streams = EventStreams()
-        self.address_tests = BackgroundTests(registry.reachability)
-        self.responses = SharedResponses()
-        """The encoded instances of large services."""
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
         self._whole = reads
@@ -121,7 +110,9 @@ class RestApi(HttpApi[Operation]):
                 return None
             started = request.awaited_since
         response = self._resolve_response(service, request)
-        self.metrics.observe(_RESOLVE, "GET", response.status_code, time.perf_counter() - started)
+        self.state.metrics.observe(
+            _RESOLVE, "GET", response.status_code, time.perf_counter() - started
+        )
         return response
 
     def observe(
@@ -130,7 +121,7 @@ class RestApi(HttpApi[Operation]):
         """Record the metrics of a request."""
         route = "(unknown)" if resource is None else resource.path
         method = method if resource is not None and method in resource.methods else "(other)"
-        self.metrics.observe(route, method, status, time.perf_counter() - started_s)
+        self.state.metrics.observe(route, method, status, time.perf_counter() - started_s)
 
     def _resolve_response(self, service: _EncodedService, request: Request) -> BufferedResponse:
         if has_current(request.headers, service.tag):
@@ -172,7 +163,7 @@ class RestApi(HttpApi[Operation]):
         if route is None or route.handler not in CONSOLE_HANDLERS:
             return []
         return await login.token_hashes_of(
-            self.registry.logins, request, is_login=route.handler is login.log_in
+            self.state.registry.logins, request, is_login=route.handler is login.log_in
         )
 
     async def public_response(
@@ -190,7 +181,7 @@ class RestApi(HttpApi[Operation]):
         if route.handler is login.log_in:
             return error_response(login.failed(request, error))
         if route.handler is login.get_session:
-            return login.session_response(self.registry, request, None)
+            return login.session_response(self.state.registry, request, None)
         return None
 
     async def call(
@@ -199,17 +190,14 @@ class RestApi(HttpApi[Operation]):
         """Validate the request's parameters and body, then call the operation's handler."""
         text = request.query_string
         query = Parameters(text, [each.name for each in route.parameters]) if text else _NO_QUERY
-        call = Call(self, request, parameters, query)
-        body = None
-        if route.body is not None:
-            content = request.body or await read_body(request)
-            if content:
-                body = decode(content, route.body)
-            elif route.is_body_optional:
-                body = route.body()
-            else:
-                raise Invalid("The request body is required. Send a JSON object.", field="body")
-        return await route.handler(call, body)
+        call = Call(self.state, self.reads, request, parameters, query)
+        if route.body is None:
+            return await route.handler(call)
+        if content := request.body or await read_body(request):
+            return await route.handler(call, decode(content, route.body))
+        if route.is_body_optional:
+            return await route.handler(call, route.body())
+        raise Invalid("The request body is required. Send a JSON object.", field="body")
 
     def unknown_route(self, path: str) -> WaypostError:
         """Return an error that points to the OpenAPI document."""
@@ -223,5 +211,5 @@ class RestApi(HttpApi[Operation]):
 
     def close(self) -> None:
         """End all open event streams and address tests."""
-        self.streams.closing.set()
-        self.address_tests.close()
+        self.state.streams.closing.set()
+        self.state.address_tests.close()

@@ -1,7 +1,7 @@
 """The request context that is passed to REST handlers."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Concatenate
 
 from waypost._protocol.health_checks import Check
 from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
@@ -9,10 +9,27 @@ from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of
 from waypost._server.api.rest.bodies import Registration
+from waypost._server.api.rest.metrics import HttpMetrics
+from waypost._server.api.rest.streams import EventStreams
+from waypost._server.features.checks.reachability import BackgroundTests
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.shared import SharedResponses
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Instance, validate_instance_id, validate_service
 
-if TYPE_CHECKING:
-    from waypost._server.api.rest.app import RestApi
+
+class RestState:
+    """The state that all REST requests of one node share, regardless of their principal."""
+
+    def __init__(self, registry: NodeRegistry, openapi: bytes) -> None:
+        self.registry = registry
+        self.openapi = openapi
+        """The encoded OpenAPI document."""
+        self.metrics = HttpMetrics()
+        self.streams = EventStreams()
+        self.address_tests = BackgroundTests(registry.reachability)
+        self.responses = SharedResponses()
+        """The encoded instances of large services."""
 
 
 class Call:
@@ -22,7 +39,6 @@ class Call:
     """
 
     __slots__ = (
-        "api",
         "check",
         "file",
         "id",
@@ -32,14 +48,20 @@ class Call:
         "registry",
         "request",
         "service",
+        "state",
     )
 
     def __init__(
-        self, api: "RestApi", request: Request, parameters: Mapping[str, str], query: Parameters
+        self,
+        state: RestState,
+        reads: ReadView,
+        request: Request,
+        parameters: Mapping[str, str],
+        query: Parameters,
     ) -> None:
-        self.api = api
-        self.registry = api.registry
-        self.reads = api.reads
+        self.state = state
+        self.registry = state.registry
+        self.reads = reads
         self.request = request
         self.query = query
         self.name = parameters.get("service", "")
@@ -63,9 +85,5 @@ class Call:
         return None if checks is None else self.registry.checks_from(self.sender, checks)
 
 
-Handler = Callable[[Call, Any], Awaitable[Response]]
-"""A REST request handler.
-
-Its arguments are the ``Call`` and the decoded body. The body is None for operations that take no
-body.
-"""
+Handler = Callable[Concatenate[Call, ...], Awaitable[Response]]
+"""A REST request handler. It also receives the decoded body if its operation declares one."""

@@ -155,7 +155,7 @@ def _packed_library(name: str) -> bytes:
     return gzip.compress(_files("console/vendor")[name], 6)
 
 
-async def page(call: Call, body: None) -> Response:  # noqa: ARG001
+async def page(call: Call) -> Response:
     return await file_response(call.request, call.file)
 
 
@@ -175,11 +175,11 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
     return BufferedResponse.of(content, 200, content_type, encode_headers(headers))
 
 
-async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
-    return await page(call, None)
+async def console_file(call: Call) -> Response:
+    return await page(call)
 
 
-async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
+async def overview(call: Call) -> Response:
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
@@ -195,7 +195,7 @@ async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     )
 
 
-async def history(call: Call, body: None) -> Response:  # noqa: ARG001
+async def history(call: Call) -> Response:
     query, service = call.query, call.query.one("service")
     request = Inspect(
         "history",
@@ -208,7 +208,7 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(await call.registry.diagnostics.history(request))
 
 
-async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
+async def service_at(call: Call) -> Response:
     at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.registry.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query)
@@ -224,7 +224,7 @@ async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
     return response_of(chunks, b"application/json", [])
 
 
-async def releases(call: Call, body: None) -> Response:  # noqa: ARG001
+async def releases(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.releases(call.service))
 
 
@@ -237,28 +237,28 @@ def _limit(call: Call) -> int:
     return min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
 
 
-async def cluster(call: Call, body: None) -> Response:  # noqa: ARG001
+async def cluster(call: Call) -> Response:
     offset = call.query.number("offset")
     return status_response(await call.registry.diagnostics.cluster(offset, _limit(call)))
 
 
-async def consensus(call: Call, body: None) -> Response:  # noqa: ARG001
+async def consensus(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.consensus())
 
 
-async def graph(call: Call, body: None) -> Response:  # noqa: ARG001
+async def graph(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.graph())
 
 
-async def traffic(call: Call, body: None) -> Response:  # noqa: ARG001
+async def traffic(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.traffic())
 
 
-async def service_traffic(call: Call, body: None) -> Response:  # noqa: ARG001
+async def service_traffic(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.service_traffic(call.service))
 
 
-async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
+async def calls(call: Call) -> Response:
     return json_response(await call.registry.diagnostics.calls(call.service))
 
 
@@ -270,7 +270,7 @@ async def begin_maintenance(call: Call, body: MaintenanceBody) -> Response:
     return await _override(call, OperatorValues(enabled=False, why=body.why))
 
 
-async def end_maintenance(call: Call, body: None) -> Response:  # noqa: ARG001
+async def end_maintenance(call: Call) -> Response:
     return await _override(call, OperatorValues(), "enabled")
 
 
@@ -279,14 +279,14 @@ async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -
     return json_response(Done(revision))
 
 
-async def list_overrides(call: Call, body: None) -> Response:  # noqa: ARG001
+async def list_overrides(call: Call) -> Response:
     service = call.query.one("service")
     return json_response(
         await call.registry.overrides.listed(service and validate_service(service))
     )
 
 
-async def get_override(call: Call, body: None) -> Response:  # noqa: ARG001
+async def get_override(call: Call) -> Response:
     values = call.registry.overrides.values_of(call.service, call.id)
     return json_response(OverrideBody(values.weight, values.enabled, values.meta, values.why))
 
@@ -296,11 +296,11 @@ async def put_override(call: Call, body: OverrideBody) -> Response:
     return await _override(call, values, *get_args(OverrideField))
 
 
-async def drop_override(call: Call, body: None) -> Response:  # noqa: ARG001
+async def drop_override(call: Call) -> Response:
     return await put_override(call, OverrideBody())
 
 
-async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
+async def list_keys(call: Call) -> Response:
     catalog, prefix = call.reads.catalog, call.query.one("prefix")
     call.registry.note_read(prefix)
     after, limit, views = call.query.one("after"), _limit(call), list[KeyView]()
@@ -331,7 +331,7 @@ async def change_key(call: Call, body: KeyBody) -> Response:
     return json_response(Done(revision))
 
 
-async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
+async def identities(call: Call) -> Response:
     state = await call.registry.identities.handle(AccessRequest("list"))
     return json_response(
         IdentitiesResponse(
@@ -349,7 +349,7 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
     )
 
 
-async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
+async def audit(call: Call) -> Response:
     require_request(AUDIT, "read the audit log")
     offset, limit = call.query.number("offset"), _limit(call)
     if offset > AUDIT_OFFSET_MAX:

@@ -88,7 +88,7 @@ async def register(call: Call, body: Registration) -> Response:
         why=body.why,
         checks=call.checks_of(body, instance),
     )
-    tests = call.api.address_tests
+    tests = call.state.address_tests
     if before is None or before.port != instance.port or before.host != instance.host:
         tests.add(instance, lambda: call.sender)
     warnings = tests.take_warnings(call.service, call.id)
@@ -96,10 +96,10 @@ async def register(call: Call, body: Registration) -> Response:
     return json_response(response, 201 if before is None else 200)
 
 
-async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
+async def renew(call: Call) -> Response:
     """Renew an instance's lease."""
     revision = await call.registry.renew(call.service, call.id, incarnation_of(call))
-    warnings = call.api.address_tests.take_warnings(call.service, call.id)
+    warnings = call.state.address_tests.take_warnings(call.service, call.id)
     return json_response(Renewed(revision, warnings))
 
 
@@ -119,14 +119,14 @@ async def drain(call: Call, body: DrainOrder) -> Response:
     return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen))
 
 
-async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
+async def undrain(call: Call) -> Response:
     """End the drain of an instance, so that it receives traffic again."""
     return json_response(
         Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
     )
 
 
-async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
+async def deregister(call: Call) -> Response:
     """Deregister an instance."""
     return json_response(
         Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
@@ -203,7 +203,7 @@ def _registered(call: Call) -> Instance | None:
 # Reads
 
 
-async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
+async def list_services(call: Call) -> Response:
     """Return a summary of every service."""
     listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
@@ -213,7 +213,7 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
 
-async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
+async def resolve(call: Call) -> Response:
     """Return the instances of a service that match all filters in the query."""
     query = call.query
     conditions = conditions_of(call, "resolvable")
@@ -252,7 +252,7 @@ async def _encoded_instances(call: Call, rows: list[Row]) -> tuple[list[bytes], 
         return (await build())[0]
     # The key is a hash of the rows, so the value is valid for any query, site and principal.
     key = call.service, len(rows), hash(tuple(rows))
-    return await call.api.responses.get(key, lambda: Version(0), build, call.service)
+    return await call.state.responses.get(key, lambda: Version(0), build, call.service)
 
 
 def service_response(
@@ -288,7 +288,7 @@ def has_current(headers: Mapping[str, str], tag: str) -> bool:
     return value is not None and (tag[3:-1] in value or "*" in value.replace(",", " ").split())
 
 
-async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
+async def watch(call: Call) -> EventStream:
     """Stream changes to the client as server-sent events.
 
     The stream starts with a snapshot or, if the client is resuming, with the changes that the
@@ -297,7 +297,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     services = frozenset(map(validate_service, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
-    streams = call.api.streams
+    streams = call.state.streams
     streams.admit()
     # To watch several services, open one watch on all services and filter its events. Separate
     # watches would each be at a different revision, so the client would have no single event id to
@@ -310,12 +310,12 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
 # Node
 
 
-async def status(call: Call, body: None) -> Response:  # noqa: ARG001
+async def status(call: Call) -> Response:
     """Return the status of this node."""
     return status_response(call.registry.status())
 
 
-async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
+async def snapshot(call: Call) -> BackupStream:
     """Stream a backup of the whole registry."""
     backups = call.registry.backups
     backups.admit()
@@ -324,12 +324,12 @@ async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
     return BackupStream(backups, revision, chunks)
 
 
-async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001
+async def healthz(call: Call) -> Response:  # noqa: ARG001
     """Report that the process is alive."""
     return json_response(Alive())
 
 
-async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
+async def readyz(call: Call) -> Response:
     """Report whether the node accepts writes.
 
     A node is ready if it has a leader and a working disk and has caught up with the log.
@@ -340,17 +340,17 @@ async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(Ready())
 
 
-async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
+async def metrics(call: Call) -> Response:
     """Return the node's metrics in the Prometheus text format."""
-    own = (*call.api.metrics.metrics(), metric("waypost_http_streams", call.api.streams.open))
+    own = (*call.state.metrics.metrics(), metric("waypost_http_streams", call.state.streams.open))
     of_services = await call.registry.service_metrics()
     text = await exposition([*call.registry.metrics(), *of_services, *own])
     return BufferedResponse.of(text, 200, CONTENT_TYPE.encode())
 
 
-async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
+async def openapi(call: Call) -> Response:
     """Return the OpenAPI document."""
-    return BufferedResponse(200, _JSON, call.api.openapi)
+    return BufferedResponse(200, _JSON, call.state.openapi)
 
 
 def conditions_of(call: Call, health: HealthFilter) -> Query:
@@ -390,7 +390,7 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     )
 
 
-async def drop_check(call: Call, body: None) -> Response:  # noqa: ARG001
+async def drop_check(call: Call) -> Response:
     """Remove a health check."""
     _validate_incarnation(call)
     return json_response(Done(await call.registry.drop_check(call.service, call.id, call.check)))
@@ -405,7 +405,7 @@ async def report_check(call: Call, body: CheckReport) -> Response:
     return json_response(Done(revision))
 
 
-async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
+async def list_checks(call: Call) -> Response:
     """Return the health checks of an instance."""
     call.reads.record(call.service, call.id)
     states = call.reads.catalog.checks.own((call.service, call.id))
@@ -413,7 +413,7 @@ async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(response)
 
 
-async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
+async def show_check(call: Call) -> Response:
     """Return one health check with its latest result."""
     call.reads.record(call.service, call.id)
     for state in call.reads.catalog.checks.own((call.service, call.id)):

@@ -71,7 +71,7 @@ async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -
     return [token_hash]
 
 
-async def get_session(call: Call, body: None) -> Response:  # noqa: ARG001
+async def get_session(call: Call) -> Response:
     return session_response(call.registry, call.request, PRINCIPAL.get())
 
 
@@ -87,7 +87,7 @@ async def log_in(call: Call, body: LoginBody) -> Response:
     return _response(view, _set_cookie(registry.logins, text))
 
 
-async def log_out(call: Call, body: None) -> Response:  # noqa: ARG001
+async def log_out(call: Call) -> Response:
     logins = call.registry.logins
     login = logins.find(_cookie_of(logins, call.request))
     try:

@@ -28,7 +28,7 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     action: Literal["pause", "resume", "abort"]
 
 
-async def get_rollout(call: Call, body: None) -> Response:  # noqa: ARG001
+async def get_rollout(call: Call) -> Response:
     return await _respond(call, RolloutRequest(call.service, "status"))
 
 

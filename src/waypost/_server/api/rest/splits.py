@@ -18,11 +18,11 @@ class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether the request header ``waypost-version`` may select a version."""
 
 
-async def list_splits(call: Call, body: None) -> Response:  # noqa: ARG001
+async def list_splits(call: Call) -> Response:
     return json_response(await call.registry.routing.listed())
 
 
-async def get_split(call: Call, body: None) -> Response:  # noqa: ARG001
+async def get_split(call: Call) -> Response:
     return json_response(split_of(call.service, call.registry.routing.get(call.service)))
 
 
@@ -33,5 +33,5 @@ async def put_split(call: Call, body: SplitBody) -> Response:
     return json_response(Done(revision))
 
 
-async def remove_split(call: Call, body: None) -> Response:  # noqa: ARG001
+async def remove_split(call: Call) -> Response:
     return json_response(Done(await call.registry.routing.clear(call.service)))

@@ -63,7 +63,7 @@ async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: Wor
         greedy.send(greedy.open(UNARY), framed(request), ends=True)
     await other.register("web", 1)
 
-    connections = world.server.server.listener(NacosListener).server.clients
+    connections = world.server.server.listener(NacosListener).server.clients.open
     assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
 
 

@@ -14,7 +14,7 @@ from tests.unit.server.api.native.world import World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Register
 from waypost._protocol.frames import encode_frame
-from waypost._server.api.native.connection import LINGER_S, WRITES_UNDER_WAY_MAX
+from waypost._server.api.native.framed_connection import LINGER_S, WRITES_UNDER_WAY_MAX
 from waypost.errors import Unavailable
 from waypost.model import Instance
 from waypost.model._limits import REQUEST_BYTES_MAX

@@ -36,8 +36,9 @@ async def test_every_method_is_described_and_nothing_else(world: World) -> None:
 def test_a_handler_takes_the_body_that_its_operation_names(operation: Any) -> None:
     hints = get_type_hints(operation.handler)
 
-    assert hints["body"] is (operation.body or type(None))
-    assert list(inspect.signature(operation.handler).parameters) == ["call", "body"]
+    assert hints.get("body") is operation.body
+    parameters = list(inspect.signature(operation.handler).parameters)
+    assert parameters == (["call", "body"] if operation.body else ["call"])
 
 
 def validator(document: Any, name: str) -> Any:

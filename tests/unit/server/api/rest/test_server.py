@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.server.api.rest.world import INSTANCE, World, of, opened, reading_through, server_of
 from waypost._protocol.wire import Resolve, Resolved
-from waypost._server.api.http_server import server
+from waypost._server.api.http_server import connection
 from waypost._server.registry.views.unfiltered import LocalView
 
 
@@ -107,13 +107,13 @@ async def test_a_server_stops_within_a_second_whatever_clients_do(world: World) 
 def test_clients_close_their_idle_connections_before_the_server_does() -> None:
     keep_alive_s = {"Go": 90, "OkHttp": 300, "Prometheus": 300, "Google's load balancers": 600}
 
-    assert max(keep_alive_s.values()) * 1_000 < server.IDLE_MS
+    assert max(keep_alive_s.values()) * 1_000 < connection.IDLE_MS
 
 
 async def test_idle_connection_is_closed_after_the_idle_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(server, "IDLE_MS", 200)
+    monkeypatch.setattr(connection, "IDLE_MS", 200)
     async with opened() as world:
         reader, writer = await asyncio.open_connection(world.host, world.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")

@@ -1,0 +1,274 @@
+"""Send frames on one native connection, and control the flow in both directions.
+
+The connection stops reading while the client is not reading its responses or has too many writes in
+flight, which bounds the memory that one client can use. Such a pause does not count as client
+inactivity.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Final
+
+from waypost._protocol import wire
+from waypost._protocol.frames import Frame, encode_frame
+from waypost._server.catalog.permissions import OperationDenied
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.unread import write_to_tls
+from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost.errors import (
+    Denied,
+    Unauthenticated,
+    WaypostError,
+)
+
+LINGER_S: Final = 1.0
+"""How long a closing connection stays open so that the client can read the final error.
+
+One second is longer than a typical network round trip.
+"""
+WRITES_UNDER_WAY_MAX: Final = 1_024
+"""The number of in-flight writes above which the connection stops reading.
+
+The limit bounds the memory that one client can use, and is high enough for clients that pipeline
+many writes.
+"""
+_FRAME_BYTES: Final = 128
+"""The approximate memory that a small request uses while it waits to be handled."""
+_RECORD_BYTES: Final = 16 << 10
+"""The maximum payload size of one TLS record.
+
+Buffered frames are flushed when they reach this size, because a larger write would not be more
+efficient.
+"""
+_URGENT_KINDS: Final = frozenset((wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG))
+"""The frames that a provider needs to stay registered. They do not wait behind reads."""
+
+
+class FramedConnection(asyncio.Protocol, ABC):
+    """The part of a native connection through which requests, sessions and watches respond."""
+
+    __slots__ = (
+        "_clock",
+        "_held_back",
+        "_is_building",
+        "_is_open",
+        "_is_pipelining",
+        "_is_reading",
+        "_is_resuming",
+        "_outbox",
+        "_scheduler",
+        "_unsent",
+        "_writes_in_flight",
+        "client_info",
+        "echoed",
+        "is_slow",
+        "is_tls",
+        "last_contact_ns",
+        "transport",
+    )
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self._scheduler = scheduler()
+        self._held_back: list[Frame] = []
+        """The frames that are waiting for reading to resume or for a time slice, in order."""
+        self._writes_in_flight = 0
+        self._is_open = False
+        self._is_building = False
+        self._is_reading = True
+        self._is_resuming = False
+        self._unsent = 0
+        self._outbox = bytearray()
+        self._is_pipelining = False
+        """True if the most recently received chunk contained several requests.
+
+        In that case, responses are buffered and sent together.
+        """
+        self.client_info: ClientInfo
+        self.transport: asyncio.Transport | None = None
+        self.is_tls = False
+        self.is_slow = False
+        self.last_contact_ns = clock()
+        self.echoed = 0
+        """The most recent nonzero ping id that the client returned in a PONG frame."""
+
+    @abstractmethod
+    def _take(self, frames: list[Frame]) -> None:
+        """Handle frames until reading is paused or the time slice ends, and hold back the rest."""
+
+    # Flow control
+
+    def _count_unread(self) -> None:
+        """Count the responses that a slow client has not read, and the requests behind them."""
+        if self.is_slow and self.transport is not None:
+            waiting = _FRAME_BYTES * len(self._held_back)
+            self.client_info.note_unread(self.transport.get_write_buffer_size() + waiting)
+
+    def pause_writing(self) -> None:
+        """Stop reading requests, because the client is not reading its responses."""
+        self.is_slow = True
+        self._update_reading()
+
+    def resume_writing(self) -> None:
+        self.is_slow = False
+        self.client_info.note_unread(0)
+        self._update_reading()
+
+    @property
+    def _needs_backpressure(self) -> bool:
+        return self.is_slow or self._is_building or self._writes_in_flight > WRITES_UNDER_WAY_MAX
+
+    def _update_reading(self) -> None:
+        if self._needs_backpressure:
+            if self._is_reading and self.transport is not None:
+                self._is_reading = False
+                self.transport.pause_reading()
+        elif not self._is_reading:
+            # Do not resume immediately. The caller may be in the middle of sending the responses
+            # for a log entry, and must finish before any new frame is handled.
+            self._resume_soon()
+
+    def _resume_soon(self) -> None:
+        if not self._is_resuming:
+            self._is_resuming = True
+            is_read = bool(self._held_back) and self._held_back[0][0] not in _URGENT_KINDS
+            self._scheduler.defer(self._resume, Priority.INPUT if is_read else Priority.URGENT)
+
+    def _resume(self) -> None:
+        self._is_resuming = False
+        if self.transport is None or self._needs_backpressure:
+            return
+        frames, self._held_back = self._held_back, []
+        if not self._is_reading:
+            self._is_reading = True
+            self.transport.resume_reading()
+        self._take(frames)
+
+    def wait_for(self, task: "asyncio.Task[None]") -> None:
+        """Handle no further frames until a task has sent its large response.
+
+        Otherwise a client that does not read could have hundreds of such responses buffered.
+        """
+
+        def resume(_: object) -> None:
+            self._is_building = False
+            self._update_reading()
+
+        self._is_building = True
+        self._update_reading()
+        task.add_done_callback(resume)
+
+    def write_began(self) -> None:
+        """Increment the number of in-flight writes, and pause reading if there are too many."""
+        self._writes_in_flight += 1
+        if self._writes_in_flight > WRITES_UNDER_WAY_MAX:
+            self._update_reading()
+
+    def write_ended(self) -> None:
+        """Decrement the number of in-flight writes, and resume reading if possible."""
+        self._writes_in_flight -= 1
+        assert self._writes_in_flight >= 0, "A write must complete only once."
+        if not self._is_reading:
+            self._update_reading()
+
+    # Liveness
+
+    def ping(self, ping_id: int = 0) -> None:
+        """Send a PING frame."""
+        self._extend_idle_deadline()
+        self.send(wire.PING, ping_id)
+
+    def _extend_idle_deadline(self) -> None:
+        """Reset the idle timer if this node has paused reading from the client.
+
+        If reading was paused because the client reads its responses too slowly, only reset the
+        timer if the write buffer has shrunk since the last check.
+        """
+        if self._is_reading or self.transport is None:
+            return
+        unsent = self.transport.get_write_buffer_size()
+        if not self.is_slow or unsent < self._unsent:
+            self.last_contact_ns = self._clock()
+        self._unsent = unsent
+
+    # Sending
+
+    def send(self, kind: int, frame_id: int, body: bytes = b"") -> None:
+        """Send one frame, or do nothing if the connection is closed."""
+        transport = self.transport
+        if transport is None or not self._is_open:
+            return
+        # With TLS, only the response to the last pending write is unlikely to share its record.
+        is_alone = not self.is_tls or (
+            kind == wire.OUTCOMES and not self._writes_in_flight and len(body) < _RECORD_BYTES
+        )
+        if is_alone and not (self._is_pipelining or self._outbox):
+            transport.write(encode_frame(kind, frame_id, body))
+            if self.is_slow:
+                self._count_unread()
+            return
+        # Buffer the frame so that several frames are sent in one write. Writing to the transport is
+        # more expensive than building a typical response, especially with TLS.
+        if not self._outbox:
+            self._scheduler.call_together(self.flush)
+        self._outbox += encode_frame(kind, frame_id, body)
+        if len(self._outbox) >= _RECORD_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write the buffered frames to the transport."""
+        frames, self._outbox = self._outbox, bytearray()
+        if frames and self.transport is not None and not self.transport.is_closing():
+            if self.is_tls:
+                write_to_tls(self.transport, frames)
+            else:
+                self.transport.write(frames)
+            self._count_unread()
+
+    def fault(self, frame_id: int, error: WaypostError) -> None:
+        """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""
+        if isinstance(error, Denied):
+            operation = error.operation if isinstance(error, OperationDenied) else error.message
+            self.client_info.note("denied", operation)
+        elif isinstance(error, Unauthenticated):
+            self.client_info.note_refusal(error)
+        fault = wire.Fault(
+            error.code,
+            error.message,
+            getattr(error, "field", ""),
+            getattr(error, "retry_after", 0.0),
+        )
+        self.send(wire.FAULT, frame_id, wire.encode(fault))
+
+    def hang_up(self, why: WaypostError) -> None:
+        """Send a final error to the client and stop reading.
+
+        Only the sending side is shut down. A full close would reset the connection if the client is
+        still sending, and the client might never receive the error (RFC 9112, section 9.6).
+        """
+        transport = self.transport
+        if not self._is_open or transport is None:
+            return
+        self.fault(0, why)
+        self.flush()
+        self._is_open = False
+        self._held_back.clear()
+        try:
+            transport.write_eof()
+        except (OSError, NotImplementedError):
+            # Close the transport completely. Half-close failed because the connection is broken or
+            # uses TLS.
+            transport.close()
+        asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
+
+    def close(self) -> None:
+        """Flush the buffered frames and close the connection."""
+        self.flush()
+        if self.transport is not None:
+            self.transport.close()
+
+    def abort(self) -> None:
+        """Close the connection immediately, discarding any buffered data."""
+        if self.transport is not None:
+            self.transport.abort()
