@@ -17,7 +17,7 @@ from pathlib import Path
 
 import httpx2
 
-from tests.system.processes.cluster import NodeProcess, free_ports
+from tests.support.processes import NodeProcess
 
 SECONDS = 4
 INSTANCES = 10
@@ -31,7 +31,7 @@ def main() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 2 * WAITING + 1000)), hard))
     with tempfile.TemporaryDirectory() as directory:
-        node = NodeProcess("a", Path(directory) / "a", f"127.0.0.1:{free_ports(1)[0]}")
+        node = NodeProcess(name="a", directory=Path(directory) / "a")
         node.begin()
         node.wait_ready()
         try:
@@ -111,7 +111,6 @@ def wrk_rate(url: str) -> float:
 
 
 def _resident(node: NodeProcess) -> int:
-    assert node.process is not None
     status = Path(f"/proc/{node.process.pid}/status").read_text()
     found = re.search(r"VmRSS:\s+(\d+) kB", status)
     assert found is not None

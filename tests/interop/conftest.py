@@ -4,13 +4,13 @@ from pathlib import Path
 import pytest
 
 from tests.interop.over_http import Api
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
     """A three-node cluster with all APIs enabled."""
-    with ClusterProcesses(tmp_path).started() as processes:
+    with ClusterProcesses(tmp_path) as processes:
         yield processes
 
 

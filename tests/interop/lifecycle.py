@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.interop.over_http import Api
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 SERVICE = "web"
 FATES = ("ill", "drained", "gone", "well", "late")

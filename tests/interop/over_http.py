@@ -7,7 +7,8 @@ from typing import Any
 
 import httpx2
 
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 PATIENCE_S = 30.0
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from tests.interop.over_http import Api
 from tests.interop.program import installed
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 
 class Loopback:

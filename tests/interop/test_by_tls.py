@@ -15,7 +15,7 @@ from tests.interop.eureka.programs import Client, java_client
 from tests.interop.over_http import eventually
 from tests.interop.prometheus.program import Prometheus
 from tests.interop.xds.providers import Provider
-from tests.system.cli.programs import World
+from tests.support.processes import Cli
 from tests.system.etcd.test_security import Certificates
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import ServerThread
@@ -27,7 +27,7 @@ class Secured:
     """A registry, in which ``shop`` may register itself and see ``web``, but not ``vault``."""
 
     def __init__(self, directory: Path) -> None:
-        self.world, self.users = World(directory), Certificates(directory / "users")
+        self.cli, self.users = Cli(directory), Certificates(directory / "users")
         self._data = str(directory / "data")
         ports = ("native", "http", "https", "dns", "dns_tls", "xds_tls")
         self.thread = ServerThread(
@@ -47,13 +47,13 @@ class Secured:
         self.register("vault", 8002)
 
     def operate(self, *arguments: str) -> str:
-        done = self.world.run(*arguments, "--data-dir", self._data)
+        done = self.cli.run(*arguments, "--data-dir", self._data)
         assert done.code == 0, done
         return done.out
 
     def register(self, service: str, port: int, *more: str) -> None:
         where = ("--id", f"{service}-1", "--host", "127.0.0.1", "--port", str(port), "--ttl", "0")
-        assert self.world.run("register", service, *where, *more, server=self._deploy).code == 0
+        assert self.cli.run("register", service, *where, *more, server=self._deploy).code == 0
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_grpc_has_a_certificate_that_stands_for_its_token(
     registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     xds, folder = registry.node.addresses["xds_tls"], tmp_path / "tls"
-    made = registry.world.run(
+    made = registry.cli.run(
         "xds-bootstrap", "--tls", str(folder), "--server", xds, server=registry.line
     )
     monkeypatch.setenv("GRPC_XDS_BOOTSTRAP_CONFIG", made.out)
@@ -157,7 +157,7 @@ def test_grpc_follows_a_split_to_one_percentage_point(
     registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = ("--tls", str(tmp_path / "tls"), "--server", registry.node.addresses["xds_tls"])
-    made = registry.world.run("xds-bootstrap", *options, server=registry.line)
+    made = registry.cli.run("xds-bootstrap", *options, server=registry.line)
     monkeypatch.setenv("GRPC_XDS_BOOTSTRAP_CONFIG", made.out)
     command = [sys.executable, str(Path(__file__).parent / "xds/grpc_client.py"), "xds:///web"]
     with ExitStack() as stack:

@@ -17,7 +17,7 @@ from typing import Final
 
 from tests.interop.consul.lockers import Locker
 from tests.interop.consul.programs import PATRONI, python_command
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 TAKES_OVER_S: Final = 180
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import httpx2
 
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 NOTIFY_DEADLINE_S = 20.0
 """Of a change: an election and a start of a node included, on a machine that others use."""

@@ -16,7 +16,8 @@ from tests.interop.consul.programs import (
     python_program,
 )
 from tests.interop.over_http import Api
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 
 @pytest.fixture

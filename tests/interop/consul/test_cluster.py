@@ -9,7 +9,8 @@ import httpx2
 import pytest
 
 from tests.interop.over_http import eventually
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 
 class Agents:

@@ -8,7 +8,8 @@ from typing import Any
 
 import httpx2
 
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 KEYS = [f"soak/{directory}/{number}" for directory in "ab" for number in range(3)]
 PREFIXES = ["soak/", "soak/a/", "soak/b"]

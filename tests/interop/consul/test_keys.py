@@ -17,7 +17,7 @@ from tests.interop.consul.programs import (
     python_command,
 )
 from tests.interop.over_http import eventually
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 
 def follower(cluster: ClusterProcesses) -> str:

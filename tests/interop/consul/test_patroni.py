@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from tests.interop.consul import primaries
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 
 def test_patroni_never_has_two_primaries_though_one_is_stopped_and_resumed(

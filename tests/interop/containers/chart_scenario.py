@@ -20,8 +20,8 @@ from tests.interop.containers.kubelet import (
     Kubelet,
 )
 from tests.interop.sync.servers import WAYPOST, Etcd, Kubernetes, Provider
+from tests.support.namespaces import Network
 from tests.support.paths import ROOT
-from tests.system.processes.namespaces import Network
 
 CHART = ROOT / "deploy/helm"
 CONTROLLERS = "statefulset,daemonset,job,serviceaccount,garbagecollector,pvc-protection,disruption"

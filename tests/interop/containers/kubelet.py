@@ -21,8 +21,8 @@ from typing import Any
 import httpx2
 
 from tests.interop.sync.servers import Kubernetes
+from tests.support.namespaces import Network
 from tests.support.paths import ROOT
-from tests.system.processes.namespaces import Network
 
 GATEWAY = "10.77.0.254"
 MACHINE = "machine-1"

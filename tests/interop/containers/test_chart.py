@@ -7,7 +7,7 @@ import pytest
 
 from tests.interop.cached import from_conda
 from tests.interop.sync.servers import Kubernetes
-from tests.system.processes.namespaces import enter
+from tests.support.namespaces import run_in_namespace
 
 
 @pytest.mark.prove
@@ -24,6 +24,6 @@ def test_chart_runs_a_working_registry(
     for program in programs:
         monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(program).parent}")
 
-    result = enter("tests.interop.containers.chart_scenario", [str(tmp_path), scenario])
+    result = run_in_namespace("tests.interop.containers.chart_scenario", tmp_path, scenario)
 
-    assert result.returncode == 0, f"{result.stdout}\nThe pods' logs are in {tmp_path}."
+    assert result.code == 0, f"{result.out}\nThe pods' logs are in {tmp_path}."

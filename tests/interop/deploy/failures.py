@@ -20,8 +20,8 @@ import httpx2
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
+from tests.support.processes import NodeProcess
 from tests.system.etcd.servers import ETCDCTL, EtcdServer
-from tests.system.processes.cluster import NodeProcess
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
@@ -62,10 +62,11 @@ class Lab:
 
     def create(self, name: str, *options: str, port: int = 0) -> NodeProcess:
         address = f"127.0.0.1:{port or free_ports(1)[0]}"
+        at = "env", *self.environment(name)
         node = NodeProcess(
-            name, self.folder / name, address, *options, at=("env", *self.environment(name))
+            *options, name=name, directory=self.folder / name, address=address, at=at
         )
-        self.cleanup.callback(lambda: node.is_running and node.kill())
+        self.cleanup.callback(node.kill)
         return node
 
     def single(self, *options: str, name: str = "a") -> NodeProcess:
@@ -132,7 +133,6 @@ class Lab:
 
     def break_disk(self, node: NodeProcess, fault: str) -> Callable[[], None]:
         """Start a fault of ``bad_disk.c``, and return a function that ends it."""
-        assert node.process is not None
         flag = self.folder / f"{node.process.pid}.{fault}"
         flag.touch()
         return flag.unlink
@@ -277,7 +277,6 @@ def fill_etcd(lab: Lab) -> Iterator[NodeProcess]:
 @causes("FewFilesLeft", "error")
 def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
-    assert node.process is not None
     resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (400, 400))
     with contextlib.ExitStack() as clients:
         address = "127.0.0.1", int(node.http.rpartition(":")[2])

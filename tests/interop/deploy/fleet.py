@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import waypost
+from tests.support.namespaces import Network
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
-from tests.system.processes.namespaces import Network
 from tests.unit.integrations.replicas import until
 from waypost._client.desired_state import PLACEHOLDER_PORT
 

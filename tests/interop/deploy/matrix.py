@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import waypost
@@ -20,7 +20,7 @@ from tests.interop.deploy import support_page
 from tests.interop.deploy.fleet import START_TIMEOUT_S, Fleet, empty_fleet
 from tests.interop.deploy.rows import ROWS, TASKS, Row
 from tests.interop.deploy.trials import traffic
-from tests.system.processes.namespaces import Network, enter
+from tests.support.namespaces import Network, run_in_namespace
 from tests.unit.integrations.callers import CALLERS, caller
 from tests.unit.integrations.replicas import until
 
@@ -41,13 +41,13 @@ _GATEWAY = "10.77.0.254"
 
 def passes(row: Row) -> bool:
     """Run a row in a new process and network. The process prints the reason for a failure."""
-    result = enter("tests.interop.deploy.matrix", ["--inside", row.name])
-    print(result.stdout, end="")
-    return result.returncode == 0
+    result = run_in_namespace("tests.interop.deploy.matrix", "--inside", row.name)
+    print(result.out, end="")
+    return result.code == 0
 
 
 async def _run(row: Row) -> None:
-    with closing(Network(MACHINES)) as network:
+    with Network(MACHINES) as network:
         async with (
             asyncio.timeout(ROW_TIMEOUT_S),
             empty_fleet(row.command, len(MACHINES), network) as fleet,

@@ -11,8 +11,8 @@ from playwright.sync_api import Page, expect
 
 from tests.interop.deploy.failures import FAILURES, Lab, until
 from tests.support.paths import ROOT
+from tests.support.processes import NodeProcess
 from tests.system.console.browser import chromium
-from tests.system.processes.cluster import NodeProcess
 from waypost._protocol.problems import KINDS
 
 RULES = ROOT / "deploy/alerts.yml"

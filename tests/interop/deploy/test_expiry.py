@@ -5,7 +5,7 @@ import time
 from itertools import chain
 
 from tests.interop.deploy.failures import Lab, restart, set_clock, until, with_fake_clocks
-from tests.system.processes.cluster import NodeProcess
+from tests.support.processes import NodeProcess
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.frames import FrameReader, encode_frame

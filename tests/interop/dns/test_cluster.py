@@ -4,7 +4,8 @@ import asyncio
 
 from tests.interop.dns.programs import code, dig
 from tests.interop.over_http import Api, eventually
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 NAME = "orders.service.waypost"
 

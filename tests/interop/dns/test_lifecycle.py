@@ -14,7 +14,7 @@ from tests.interop.lifecycle import SERVICE, Observations, killer, live_through,
 from tests.interop.over_http import Api, eventually
 from tests.interop.port_53 import run_at_port_53
 from tests.interop.program import installed
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 NAME = f"{SERVICE}.service.waypost"
 

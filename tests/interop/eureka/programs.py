@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.interop.cached import cached
 from tests.interop.program import Program
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 HERE = Path(__file__).parent
 JS = ("eureka-js-client@4.5.0",)

@@ -19,7 +19,7 @@ from tests.interop.eureka.programs import (
 )
 from tests.interop.over_http import Api, eventually
 from tests.interop.prometheus.program import Scraped
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 from tests.unit.server.api.odd_instances import INSTANCES
 
 Start = Callable[..., Client]

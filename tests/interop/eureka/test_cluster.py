@@ -10,7 +10,8 @@ import httpx2
 import pytest
 
 from tests.interop.over_http import Api, eventually
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import NodeProcess
 
 ONE = "apps/SHOP/s-1"
 BODY: dict[str, Any] = {

@@ -11,7 +11,7 @@ import pytest
 from tests.interop.nacos.programs import Client
 from tests.interop.over_http import Api, eventually
 from tests.support.ports import free_ports
-from tests.system.processes.cluster import ClusterProcesses, request
+from tests.support.process_cluster import ClusterProcesses, request
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.interop.nacos.names import read_name
 from waypost.errors import WaypostError

@@ -16,7 +16,7 @@ import waypost
 from tests.floors import PROJECT, ROOT
 from tests.interop.cached import cached
 from tests.interop.deploy.fleet import Fleet, empty_fleet
-from tests.system.processes import namespaces
+from tests.support.namespaces import run_in_namespace
 from tests.unit.integrations.replicas import until
 
 REQUIREMENTS = ("ray[serve]==2.61.0", *PROJECT["dependencies"])
@@ -52,9 +52,9 @@ def install(place: Path) -> None:
 
 @pytest.mark.timeout(5 * PATIENCE_S)
 def test_replicas_are_one_instance_across_an_update() -> None:
-    result = namespaces.enter(__name__, [str(cached([*REQUIREMENTS, sys.version], install))])
+    result = run_in_namespace(__name__, cached([*REQUIREMENTS, sys.version], install))
 
-    assert result.returncode == 0, result.stdout
+    assert result.code == 0, result.out
 
 
 async def run(fleet: Fleet, *command: str) -> str:

@@ -15,7 +15,7 @@ import pytest
 import waypost
 from tests.interop.cached import cached
 from tests.support.network_guard.plugin import guard_environment
-from tests.system.cli.programs import Running, World
+from tests.support.processes import Cli, Process
 
 PINS = ("uvicorn==0.38.0", "granian==2.5.7", "gunicorn==23.0.0")
 REQUESTS = 2_000
@@ -65,35 +65,35 @@ def test_no_request_fails_while_every_instance_is_replaced(
     tmp_path: Path, installed: Path, server: str
 ) -> None:
     (tmp_path / "application.py").write_text(APPLICATION)
-    world = World(tmp_path)
-    world.env |= guard_environment(installed, tmp_path)
-    with world.serving() as registry, ExitStack() as stack:
+    cli = Cli(tmp_path)
+    cli.env |= guard_environment(installed, tmp_path)
+    with cli.serve() as registry, ExitStack() as stack:
         ports = [_free_port() for _ in range(2)]
         running = {
-            port: stack.enter_context(_instance(world, registry.native, server, port))
+            port: stack.enter_context(_instance(cli, registry.address, server, port))
             for port in ports
         }
 
         def replace_all() -> None:
             for port in ports:
                 assert "Drained, confirmed by 1 of 1" in running[port].stop().err
-                stack.enter_context(_instance(world, registry.native, server, port))
+                stack.enter_context(_instance(cli, registry.address, server, port))
 
-        responses = asyncio.run(_call_while(replace_all, registry.native))
+        responses = asyncio.run(_call_while(replace_all, registry.address))
 
     assert responses.total() >= REQUESTS
     assert set(responses) == {"200"}
 
 
 @contextmanager
-def _instance(world: World, registry: str, server: str, port: int) -> Iterator[Running]:
+def _instance(cli: Cli, registry: str, server: str, port: int) -> Iterator[Process]:
     """One instance behind the wrapper; it is registered when the block begins."""
     command = SERVERS[server].format(port=port).split()
     place = ["--host", "127.0.0.1", "--port", str(port), "--id", f"web-{port}"]
-    with world.running(
+    with cli.start(
         "register", "web", *place, "--", sys.executable, "-m", *command, server=registry
     ) as running:
-        running.wait_for_error("Registered web/")
+        running.wait_for_stderr("Registered web/")
         yield running
 
 

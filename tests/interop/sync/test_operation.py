@@ -22,7 +22,7 @@ from tests.interop.sync.servers import (
     run_sync,
     sync_of,
 )
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 from waypost._server.sync.backend import open_backend
 from waypost._server.sync.entries import BackendEntry, copy_of
 from waypost._server.sync.location import parse_location

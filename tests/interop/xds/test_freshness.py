@@ -8,14 +8,14 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
 from tests.interop.over_http import Api, eventually
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    with ClusterProcesses(tmp_path, "--xds-port", "0").started() as processes:
+    with ClusterProcesses(tmp_path, "--xds-port", "0") as processes:
         yield processes
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.interop.over_http import Api, eventually
 from tests.interop.xds.clients import Caller, Envoy, js_client, python_client
 from tests.interop.xds.providers import Provider
-from tests.system.processes.cluster import ClusterProcesses
+from tests.support.process_cluster import ClusterProcesses
 
 SERVICE = "orders"
 Make = Callable[[Path, list[str]], Caller]
@@ -24,7 +24,7 @@ CALLERS: dict[str, Make] = {
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    with ClusterProcesses(tmp_path, "--xds-port", "0").started() as processes:
+    with ClusterProcesses(tmp_path, "--xds-port", "0") as processes:
         yield processes
 
 

@@ -15,7 +15,7 @@ import pytest
 
 import waypost
 from tests.support.ports import free_ports
-from tests.support.process_signals import pause_process, resume_process
+from tests.support.processes import pause_process, resume_process
 from tests.system.cli.programs import Result, Running, Terminal, World
 from waypost._cli.options import with_secret
 from waypost._server.pki.cluster_secret import generate_cluster_secret

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.system.processes.programs import ProviderProcess, RegistryProcess
+from tests.support.processes import NodeProcess, ProviderProcess
+from tests.support.waiting import wait_until
 from tests.unit.integrations.replicas import until
 from waypost._client import live_views
 from waypost._client.registry import Registry
@@ -17,12 +18,11 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(params=["in memory", "durable"])
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RegistryProcess]:
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeProcess]:
     data_dir = tmp_path / "data" if request.param == "durable" else None
-    server = RegistryProcess(data_dir).start()
+    server = NodeProcess(directory=data_dir).start()
     yield server
-    if server.process.poll() is None:
-        server.kill()
+    server.kill()
 
 
 class Scenario:
@@ -63,8 +63,8 @@ async def back(registry: Registry) -> None:
         await asyncio.sleep(0.01)
 
 
-async def test_checks_come_again_with_their_instance(server: RegistryProcess) -> None:
-    async with waypost.connect(server.native, cache_dir=None) as provider:
+async def test_checks_come_again_with_their_instance(server: NodeProcess) -> None:
+    async with waypost.connect(server.address, cache_dir=None) as provider:
         dead = waypost.Check(tcp="127.0.0.1:1")
         await provider.register("orders", port=1, checks=[dead])
 
@@ -78,11 +78,11 @@ async def test_checks_come_again_with_their_instance(server: RegistryProcess) ->
 
 @pytest.mark.parametrize("ending", ["kill", "stop"])
 async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
-    server: RegistryProcess, ending: str
+    server: NodeProcess, ending: str
 ) -> None:
     async with (
-        waypost.connect(server.native, cache_dir=None) as provider,
-        waypost.connect(server.native, cache_dir=None) as consumer,
+        waypost.connect(server.address, cache_dir=None) as provider,
+        waypost.connect(server.address, cache_dir=None) as consumer,
     ):
         held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
         orders = consumer.service("orders")
@@ -116,16 +116,16 @@ async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.5)
-    server = RegistryProcess().start()
-    provider = ProviderProcess(server.native, "orders", "o1")
+    server = NodeProcess().start()
+    provider = ProviderProcess(server.address, "orders", "o1")
 
     try:
         provider.wait_registered()
-        async with waypost.connect(server.native, cache_dir=None) as consumer:
+        async with waypost.connect(server.address, cache_dir=None) as consumer:
             watch = consumer.watch("orders")
             assert (await anext(watch)).kind == "up"
             await asyncio.to_thread(server.kill)
-            await asyncio.to_thread(provider.end)
+            await asyncio.to_thread(provider.kill)
             orders = consumer.service("orders")
             assert orders.pick().id == "o1", "nobody has said yet that it is gone"
 
@@ -137,18 +137,17 @@ async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
             assert (await consumer.resolve("orders")).instances == ()
             assert caplog.text.count("the registry may have lost data") == 1
     finally:
-        provider.end()
-        if server.process.poll() is None:
-            server.kill()
+        provider.kill()
+        server.kill()
 
 
 async def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
-    server = RegistryProcess().start()
-    provider = ProviderProcess(server.native, "orders", "o1", grace=30)
+    server = NodeProcess().start()
+    provider = ProviderProcess(server.address, "orders", "o1", grace=30)
 
     try:
         provider.wait_registered()
-        async with waypost.connect(server.native, cache_dir=None) as consumer:
+        async with waypost.connect(server.address, cache_dir=None) as consumer:
             stays = await consumer.register("orders", port=1, id="stays")
             orders = consumer.service("orders")
             await orders.ready()
@@ -156,11 +155,12 @@ async def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
             watch = consumer.watch("orders")
             assert {(await anext(watch)).kind for _ in range(2)} == {"up"}
 
-            await asyncio.to_thread(provider.end)
+            await asyncio.to_thread(provider.kill)
             change = await anext(watch)
 
             assert (change.kind, change.record.suspect) == ("changed", True)
-            assert orders.instances == (stays.instance,)
+            # The view has its own watch, whose change may arrive in a later read.
+            await wait_until(lambda: orders.instances == (stays.instance,), "the view omits o1")
     finally:
-        provider.end()
+        provider.kill()
         server.kill()

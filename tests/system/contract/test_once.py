@@ -2,10 +2,10 @@
 
 import asyncio
 
+from tests.support.process_cluster import RawConnection
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
 from tests.system.contract.telling import watched
-from tests.system.processes.cluster import Session
 from tests.unit.server.api.native.peer import Peer, number
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Deregister, Register, SetHealth
@@ -164,7 +164,7 @@ async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happ
             name = rough.names[(turn + attempts) % len(rough.names)]
             body = wire.encode([Deregister(service, f"o{turn}")])
             async with asyncio.timeout(4):
-                session = await Session.open(rough.addresses[name], client)
+                session = await RawConnection.open(rough.addresses[name], client)
                 try:
                     done = wire.decode_outcomes(await session.request(wire.WRITE, turn, body))
                 finally:

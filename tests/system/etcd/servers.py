@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from tests.support.ports import free_ports
-from tests.support.process_signals import pause_process, resume_process
+from tests.support.processes import pause_process, resume_process
 
 ETCDCTL = {**os.environ, "ETCDCTL_API": "3"}
 

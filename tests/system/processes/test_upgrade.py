@@ -17,8 +17,9 @@ import pytest
 
 import waypost
 from tests.support.paths import ROOT
+from tests.support.process_cluster import ClusterProcesses, request
+from tests.support.processes import NodeProcess
 from tests.system.etcd.servers import EtcdServer
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess, request
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from waypost._client.admin import read_status
 from waypost._protocol.versions import NEWEST, V2
@@ -57,7 +58,7 @@ def old_cluster(directory: Path, old: Environment) -> Iterator[ClusterProcesses]
 
 
 async def restart(cluster: ClusterProcesses, node: NodeProcess, build: Environment) -> None:
-    assert await asyncio.to_thread(node.stop) == 0
+    assert (await asyncio.to_thread(node.stop)).code == 0
     node.environment = build
     node.begin()
     await asyncio.to_thread(node.wait_ready)
@@ -102,7 +103,7 @@ async def test_rolling_upgrade_and_rollback_lose_nothing(
             stack.callback(etcd.stop)
             settings = {"endpoints": etcd.endpoint, "prefix": "/upgrade"}
         cluster = stack.enter_context(old_cluster(tmp_path, old))
-        await cluster.until_members("abc")
+        await cluster.wait_for_members("abc")
         await request(cluster.addresses[0], ClusterRequest("switch", "", "", engine, settings))
         async with waypost.connect(",".join(cluster.addresses), cache_dir=None) as provider:
             await provider.register("orders", host="127.1.0.1", port=8000)
@@ -149,4 +150,4 @@ async def test_version_is_raised_only_after_the_last_node_is_upgraded(
         assert "Upgrade" in downgraded.stderr
         c.begin()
         c.wait_ready()
-        await cluster.until_members("abc")
+        await cluster.wait_for_members("abc")

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 import waypost
-from tests.support.process_signals import pause_process, resume_process
+from tests.support.processes import pause_process, resume_process
 from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
 from waypost._client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
 from waypost.testing._registry import TemporaryRegistry

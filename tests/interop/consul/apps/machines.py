@@ -1,7 +1,7 @@
 """A secured three-node cluster, and three more machines that each run an agent.
 
 Each machine has its own network, host name and process table, so applications can use their default
-ports and node names. The program must run in the network namespace that ``namespaces.enter``
+ports and node names. The program must run in the network namespace that ``run_in_namespace``
 provides. All processes on the machines end when the program exits.
 """
 
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from tests.system.processes.namespaces import PORT, Network
+from tests.support.namespaces import PORT, Network
 
 T = TypeVar("T")
 

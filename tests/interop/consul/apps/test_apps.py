@@ -7,8 +7,8 @@ import pytest
 
 from tests.interop.cached import from_conda
 from tests.interop.consul.apps import lost_node, nomad, opentofu, rabbitmq, vault
+from tests.support.namespaces import run_in_namespace
 from tests.system.docs.runner import ROOT
-from tests.system.processes.namespaces import enter
 
 # Each test starts a dozen processes, so the tests of this module run one at a time.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("consul-apps")]
@@ -29,9 +29,9 @@ def require(monkeypatch: pytest.MonkeyPatch, *programs: str) -> None:
 
 def run(module: str, directory: Path, *arguments: str) -> str:
     directory.mkdir(exist_ok=True)
-    result = enter(module, [*arguments, str(directory)])
-    assert result.returncode == 0, result.stdout
-    return result.stdout
+    result = run_in_namespace(module, *arguments, directory)
+    assert result.code == 0, result.out
+    return result.out
 
 
 def test_nomad_services_follow_checks_deployments_and_machines(
