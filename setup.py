@@ -1,19 +1,12 @@
-"""Build the optional C extension, and record the Git commit in the package.
+"""Record the Git commit in the package. All other build settings are in pyproject.toml."""
 
-If the extension cannot be built, or with WAYPOST_PURE=1, Waypost is installed without it. All other
-build settings are in pyproject.toml.
-"""
-
-import os
 import sys
-import sysconfig
 from pathlib import Path
 
-from setuptools import Extension, setup
+from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
-FOLDER = Path("src/waypost/_server/catalog/speedups")
 COMMIT_FILE = Path("waypost/_protocol/commit.txt")
 
 
@@ -40,22 +33,4 @@ class SdistWithCommit(sdist):
         record_commit(Path(base_dir, "src"))
 
 
-COMMANDS = {"build_py": BuildWithCommit, "sdist": SdistWithCommit}
-
-is_wanted = os.environ.get("WAYPOST_PURE", "") in ("", "0")
-# Free-threaded Python has no limited API, and the C code is not written for Windows.
-is_supported = not sysconfig.get_config_var("Py_GIL_DISABLED") and sys.platform != "win32"
-
-if is_wanted and is_supported:
-    extension = Extension(
-        "waypost._server.catalog.speedups._extension",
-        sources=sorted(map(str, FOLDER.glob("*.c"))),
-        depends=sorted(map(str, FOLDER.glob("*.h"))),
-        extra_compile_args=["-O3", "-Wall", "-Wextra", "-fvisibility=hidden"],
-        py_limited_api=True,
-        optional=True,
-    )
-    options = {"bdist_wheel": {"py_limited_api": "cp311"}}
-    setup(cmdclass=COMMANDS, ext_modules=[extension], options=options)
-else:
-    setup(cmdclass=COMMANDS)
+setup(cmdclass={"build_py": BuildWithCommit, "sdist": SdistWithCommit})

@@ -30,7 +30,6 @@ from benchmarks import apis, consul, dns, load, tls
 from benchmarks.clusters import etcd_cluster, our_cluster
 from benchmarks.etcd import posted, put_bodies, register_ten, wrk
 from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
-from waypost._server.catalog import speedups
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
@@ -123,9 +122,6 @@ def _etcd(build: Build) -> Speeds:
                 speeds |= _registrations(registry.native, ONE_AT_A_TIME)
         speeds |= _rate_and_p99(name, *loaded)
         speeds[f"registrations per CPU second, {name}"] = loaded.per_processor_s
-        with ours(python=build.python, WAYPOST_PURE="1") as registry:
-            loaded = load.registrations(registry.native, shape, SECONDS)
-        speeds[f"{name}, pure Python"] = loaded.per_second
     with ours(python=build.python) as registry:
         found = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
         speeds["renewals"] = found["ops_per_s"]
@@ -268,9 +264,7 @@ def main(names: list[str], commit: str, rounds: int) -> int:
     # Debian builds Python with PGO, but its configuration arguments don't show that.
     has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
     has_pgo |= sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
-    print(
-        f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO, {speedups.BUILD}"
-    )
+    print(f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO")
     pairs: Pairs = {}
     with installed("this build", ROOT) as here, checked_out(commit) as other:
         for number in range(rounds):

@@ -2,7 +2,7 @@
 
     python benchmarks/micro_catalog.py [INSTANCES] [--services N] [--per-session N] [--json]
 
-Commands are applied from their encoded form, as on a replica, and only ``apply_entry`` is timed.
+Commands are applied from their encoded form, as on a replica, and decoding them is timed too.
 All times are CPU times. Memory use is the growth of the resident set from an empty catalog to a
 full one, including records, sessions and history. The garbage collector is disabled, because a node
 does not run it while applying entries.
@@ -80,9 +80,8 @@ class Bench:
                     [encode_part([command]) for command in part],
                     [Origin(f"{n % origins:032x}", n) for n in range(applied, applied + len(part))],
                 )
-            batch = decode_batch(payload)
             began = time.thread_time_ns()
-            apply_entry(self.catalog, index, batch)
+            apply_entry(self.catalog, index, decode_batch(payload))
             took = time.thread_time_ns() - began
             spent += took
             longest = max(longest, took)

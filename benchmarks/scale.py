@@ -59,7 +59,7 @@ class Writer:
         raise error
 
     async def write(self, commands: list[Command], *, at_once: int) -> None:
-        self._node.offer(encode_part(commands), commands, self, 0)
+        self._node.offer(encode_part(commands), self, 0)
         self._under_way += 1
         while self._under_way >= at_once:
             self._room.clear()

@@ -163,7 +163,7 @@ def _silence(world: FaultTargets, fault: PlannedFault, machine: Machine, other: 
     world.log_event(f"the providers of a new service on {machine.name} and {other.name} go silent")
     commands = silent_providers(f"{fault.at}", (machine.name, other.name))
     machine.process.at(machine.clock.read(world.now))
-    machine.process.writes.offer(encode_part(commands), commands, AnyOutcome(), 0)
+    machine.process.writes.offer(encode_part(commands), AnyOutcome(), 0)
     machine.settle()
 
 

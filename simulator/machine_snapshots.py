@@ -36,14 +36,8 @@ class Snapshots:
         self._keeps_tail = keeps_tail
 
     def read(self, index: Index) -> Catalog:
-        """Load the catalog from a snapshot.
-
-        Every second machine disables the compiled code, so the oracle compares both
-        implementations.
-        """
-        catalog = load([self._machine.drive.snapshots[index][1]]) if index else Catalog()
-        catalog.is_compiled &= self._machine.number % 2 == 0
-        return catalog
+        """Load the catalog from a snapshot."""
+        return load([self._machine.drive.snapshots[index][1]]) if index else Catalog()
 
     def load(self, index: Index, roll: float) -> None:
         """Load a snapshot in the background after a random delay, which is usually short."""

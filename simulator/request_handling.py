@@ -9,7 +9,7 @@ from simulator.marks import Marks
 from simulator.network_messages import Reply, Request
 from simulator.oracle import Oracle
 from waypost._consensus.core.contract import Index
-from waypost._protocol.commands import Origin, Outcome, Refused, commands_of
+from waypost._protocol.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Catalog
 from waypost.errors import TimedOut, WaypostError
 
@@ -68,8 +68,7 @@ class Requests:
                 self._last_request_id += 1
                 self._requests[self._last_request_id] = request
                 origin = Origin(f"client-{request.client}", request.seq)
-                commands = commands_of(request.part)
-                process.writes.offer(request.part, commands, self, self._last_request_id, origin)
+                process.writes.offer(request.part, self, self._last_request_id, origin)
 
     def serve_parked(self) -> None:
         """Respond to the reads whose index has been applied."""

@@ -2,9 +2,9 @@
 
     make test-floors
 
-Waypost is built without a compiler and installed into a clean environment. Each stage then installs
-the lower bounds of some extras and runs the tests that exercise them. There are several stages
-because some extras need newer versions of packages that others also use.
+Waypost is installed into a clean environment. Each stage then installs the lower bounds of some
+extras and runs the tests that exercise them. There are several stages because some extras need
+newer versions of packages that others also use.
 """
 
 import os
@@ -108,11 +108,11 @@ def run(*command: str | Path, **variables: str) -> None:
 def build_wheel(directory: Path) -> Path:
     """Build from a copy, so that the checkout's build products are neither used nor changed."""
     source = directory / "source"
-    shutil.copytree(ROOT / "src", source / "src", ignore=shutil.ignore_patterns("*.so", "*.pyc"))
+    shutil.copytree(ROOT / "src", source / "src", ignore=shutil.ignore_patterns("*.pyc"))
     for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     pip_wheel = (sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps")
-    run(*pip_wheel, "--wheel-dir", directory, source, CC="false")
+    run(*pip_wheel, "--wheel-dir", directory, source)
     (wheel,) = directory.glob("*.whl")
     return wheel
 

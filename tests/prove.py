@@ -1,9 +1,8 @@
 """Search for rare bugs with long-running tests (``make prove``).
 
-The stages are mutation tests, a comparison of the C extension with the Python code, cluster
-simulations, random walks of the consensus code, and a soak test that kills the leaders of a real
-cluster. Each stage gets a fixed share of the total time. A long run starts with the ``prove``
-tests, the property tests and the API fuzzers, and the C extension's fuzzer under ASan and UBSan.
+The stages are mutation tests, cluster simulations, random walks of the consensus code, and a soak
+test that kills the leaders of a real cluster. Each stage gets a fixed share of the total time. A
+long run starts with the ``prove`` tests, the property tests and the API fuzzers.
 """
 
 import argparse
@@ -26,13 +25,7 @@ class Proof(NamedTuple):
 
 
 PROOFS = (
-    Proof("mutation tests", 0.32, ["-m", "tests.mutants"], "--seconds"),
-    Proof(
-        "C extension against Python",
-        0.04,
-        ["-m", "tests.unit.server.catalog.speedups.test_against_python"],
-        "--seconds",
-    ),
+    Proof("mutation tests", 0.36, ["-m", "tests.mutants"], "--seconds"),
     Proof("Raft simulation", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
     Proof("Paxos simulation", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
     Proof(
@@ -66,7 +59,6 @@ LONG_STAGES = {
         "tests/system/api/test_native_fuzz.py",
         "tests/interop/test_schemathesis.py",
     ),
-    "C extension under ASan and UBSan": ("-m", "tests.sanitizers"),
 }
 """The stages with a fixed duration, and the arguments for Python that run them."""
 LONG_STAGES_FROM_MINUTES = 20

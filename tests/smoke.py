@@ -1,6 +1,6 @@
-"""Check an installed ``waypost[server]``. ``make dist`` and cibuildwheel run this script.
+"""Check an installed ``waypost[server]``. ``make dist`` runs this script.
 
-    python -I tests/smoke.py compiled|python
+    python -I tests/smoke.py
 
 It needs no test tools, so that it fails if the package does not declare a dependency.
 """
@@ -22,14 +22,13 @@ TIMEOUT_S = 120
 """The script needs a few seconds, so only a hang reaches this limit."""
 
 
-def check_package(build: str) -> None:
+def check_package() -> None:
     assert Path(waypost.__file__).is_relative_to(sys.prefix), waypost.__file__
     for name in ("py.typed", "__init__.pyi"):
         assert (files("waypost") / name).is_file(), name
     printed = subprocess.check_output([COMMAND, "--version"], text=True).strip()
     print(printed)
     assert printed.startswith(f"waypost {version('waypost')}")
-    assert printed.endswith(f"({build})"), f"Expected the {build} build."
 
 
 def check_node(native: str, http: str) -> None:
@@ -44,8 +43,8 @@ def check_node(native: str, http: str) -> None:
             assert response.read(), path
 
 
-def main(build: str, directory: str) -> None:
-    check_package(build)
+def main(directory: str) -> None:
+    check_package()
     ports = ("--port", "0", "--http-port", "0", "--dns-port", "0")
     command = [COMMAND, "serve", "--data-dir", "data", *ports]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE) as node:
@@ -62,4 +61,4 @@ def main(build: str, directory: str) -> None:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        main(sys.argv[1], temporary)
+        main(temporary)

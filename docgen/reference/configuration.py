@@ -34,7 +34,6 @@ VARIABLES = {
         "`0`, `false`, `no` or `off` stops the reports of calls, which rollouts depend on.",
     ),
     "WAYPOST_HTTP": ("", "An HTTP address for `waypost snapshot save`, if `WAYPOST` is not set."),
-    "WAYPOST_PURE": ("", "`1` disables the C extension when you install or run a node."),
     "XDG_CACHE_HOME": (
         "`~/.cache`",
         "Clients keep the last known instances in the subdirectory `waypost`.",

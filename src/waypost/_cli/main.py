@@ -20,7 +20,6 @@ from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
 from waypost._client.extras import require_server, server_problem
 from waypost._protocol.exact_version import exact_version
-from waypost._server.catalog import speedups
 from waypost.errors import WaypostError, did_you_mean
 
 COMMANDS: Final = {
@@ -129,7 +128,7 @@ def _unavailable_command(name: str) -> click.Command:
 def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
     # click.version_option needs the version in advance, which would slow down every command.
     if is_given and not context.resilient_parsing:
-        click.echo(f"{context.info_name} {exact_version()} ({speedups.BUILD})")
+        click.echo(f"{context.info_name} {exact_version()}")
         context.exit()
 
 

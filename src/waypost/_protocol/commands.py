@@ -11,7 +11,7 @@ random numbers. A command that depends on time uses the timestamp of its batch, 
 time in milliseconds.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -704,15 +704,12 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seq: int
 
 
-Part = list[Command] | bytes | msgspec.Raw
-"""The commands of one write, either decoded or still encoded."""
-
-
 class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of one log entry."""
 
     stamp_ms: int
-    parts: Sequence[Part]
+    parts: Sequence[list[Command]]
+    """The commands of each write."""
     origins: Sequence[Origin | None] = ()
     """The client id and sequence number of each write in ``parts``.
 
@@ -731,14 +728,9 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
-class _ReadBatch(LogBatch, frozen=True, array_like=True, gc=False):
-    parts: list[msgspec.Raw]
-
-
-_batch_decoder = msgspec.msgpack.Decoder(_ReadBatch)
+_batch_decoder = msgspec.msgpack.Decoder(LogBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()
-decode_command: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
 
 
 def encode_batch(
@@ -764,9 +756,9 @@ def encode_part(commands: list[Command]) -> bytes:
     return _encoder.encode(commands)
 
 
-def commands_of(part: Part) -> list[Command]:
-    """Return the commands of one write, decoding them if they are still encoded."""
-    return part if isinstance(part, list) else _part_decoder.decode(part)
+def decode_part(part: bytes) -> list[Command]:
+    """Decode the commands of one write."""
+    return _part_decoder.decode(part)
 
 
 def version_needed(command: object) -> int:
@@ -784,7 +776,7 @@ def cost_of(command: Command) -> int:
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    """Decode a payload built by ``encode_batch``, but leave the commands of each write encoded."""
+    """Decode a payload built by ``encode_batch``."""
     return _batch_decoder.decode(payload)
 
 

@@ -625,9 +625,6 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether HTTPS uses the certificate from ``--tls-cert``."""
     without_token: list[str] = []
     """Descriptions of the permissions that clients without a token have in enforced mode."""
-    build: str = ""
-    """The build type, which is ``compiled`` if the C extension is in use and ``python`` otherwise.
-    """
     site: str = ""
     """The name of the local site, or "" if the node does not watch any remote sites."""
     sites: list[SiteStatus] = []

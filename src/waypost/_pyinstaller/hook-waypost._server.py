@@ -5,8 +5,6 @@ from waypost._pyinstaller import PACKAGE, modules_in
 _CONSOLE = "_server/api/rest/console"
 
 hiddenimports = modules_in("_server")
-if any(PACKAGE.glob("_server/catalog/speedups/_extension.*.so")):
-    hiddenimports.append("waypost._server.catalog.speedups._extension")
 # Only xDS, etcd and Kubernetes need these large libraries, and an embedded registry uses none.
 excludedimports = ["grpc", "lightkube"]
 datas = [(str(PACKAGE / _CONSOLE), f"waypost/{_CONSOLE}")]

@@ -130,7 +130,7 @@ def install_wheel(folder: Path) -> Path:
     (source / "src/waypost/_protocol/commit.txt").write_text("1a2b3c4d\n")
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
     with allow_downloads():
-        subprocess.run([*pip, source], env=os.environ | {"WAYPOST_PURE": "1"}, check=True)
+        subprocess.run([*pip, source], check=True)
     return target
 
 

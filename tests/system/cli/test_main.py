@@ -9,7 +9,6 @@ from tests.support.ports import free_ports
 from tests.system.cli.programs import WAYPOST, World, eventually
 from waypost import __version__
 from waypost._cli.main import COMMANDS
-from waypost._server.catalog import speedups
 
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
 
@@ -40,7 +39,6 @@ def test_python_m_waypost_is_waypost(world: World) -> None:
 
     assert done.code == 0
     assert done.out.startswith(f"waypost {__version__}")
-    assert done.out.endswith(f" ({speedups.BUILD})\n")
 
 
 def test_the_help_lists_every_command(world: World) -> None:

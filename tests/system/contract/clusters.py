@@ -165,9 +165,6 @@ class Cluster:
         await asyncio.gather(*(node.start() for node in nodes.values()))
         self.up.update(nodes)
 
-        if "b" in self.up:  # every promise holds in a cluster that is compiled only in part
-            self.up["b"].node.catalog.is_compiled = False
-
     async def stop(self, *names: str) -> None:
         """Stop these, or all, as a planned restart does."""
         for name in names or list(self.up):

@@ -25,7 +25,7 @@ class FakeContacts:
 async def open_session(who: Member, session: str, ttl_ms: int) -> Outcome:
     contacts = FakeContacts()
     commands: list[Command] = [Attach(session, who.node.name, ttl_ms, 0)]
-    who.node.offer(encode_part(commands), commands, contacts, 1)
+    who.node.offer(encode_part(commands), contacts, 1)
     (outcome,) = await contacts.result
     return outcome
 
@@ -37,7 +37,7 @@ async def attach(who: Member, session: str, n: int) -> None:
     who.node.own_session(session, attachment, TTL_MS, 0, None)
     contacts = FakeContacts()
     commands = [Register(Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n), session)]
-    who.node.offer(encode_part(commands), commands, contacts, 1)
+    who.node.offer(encode_part(commands), contacts, 1)
     await contacts.result
 
 

@@ -48,9 +48,7 @@ class NodeProcess:
 
     def begin(self) -> None:
         """Start the process. Call ``wait_ready`` to wait until it is listening."""
-        # One node does without the compiled part, so that every cluster is a mixed one.
-        environment = os.environ | ({"WAYPOST_PURE": "1"} if self.name == "b" else {})
-        environment |= self.environment
+        environment = os.environ | self.environment
         command = [*self._at, sys.executable, "-m", "waypost", "serve", "--name", self.name]
         command += ["--data-dir", str(self.directory), "--http-port", "0", "--dns-port", "0"]
         command += ["--port", self.address.rsplit(":", 1)[1], *self._options]

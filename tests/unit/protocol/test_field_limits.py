@@ -126,7 +126,7 @@ async def test_oversized_data_from_an_older_release_can_be_removed() -> None:
             RegisterChecked(register, (Check(name, kind="manual"),)),
         ]
         request_id, done = node.awaited.expect()
-        node.offer(encode_part(stored), stored, node.awaited, request_id)
+        node.offer(encode_part(stored), node.awaited, request_id)
         await done
 
         removal: list[Command] = [

@@ -35,7 +35,6 @@ from waypost._protocol.commands import (
     OpenLockSession,
     Outcome,
     Override,
-    Part,
     PutCheck,
     PutIdentity,
     PutInvite,
@@ -58,9 +57,6 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
     Transact,
-    commands_of,
-    decode_command,
-    encode_part,
 )
 from waypost._protocol.versions import V3
 from waypost._server.catalog import (
@@ -72,7 +68,6 @@ from waypost._server.catalog import (
     nodes,
     overrides,
     routing,
-    speedups,
     transactions,
     trust,
 )
@@ -80,7 +75,7 @@ from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.history import Author, EntryChanges
-from waypost._server.catalog.ownership import are_plain_updates, release_what_ended, run_as_owner
+from waypost._server.catalog.ownership import release_what_ended, run_as_owner
 from waypost._server.catalog.state import Applied, Catalog
 
 
@@ -110,15 +105,7 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     return applied
 
 
-def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
-    if type(part) is not list:
-        if catalog.is_compiled and not catalog.identities.is_enforced:
-            catalog.services.author = Author(protocol)
-            outcomes = speedups.extension.apply_part(catalog, part, run_encoded)
-            if outcomes is not None:
-                return outcomes
-        part = commands_of(part)
-    commands = part
+def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[Outcome]:
     if commands and type(commands[0]) is ActFor:
         return _run_for(catalog, commands[0], commands[1:], protocol)
     catalog.services.author = Author(protocol)
@@ -141,26 +128,12 @@ def _run_for(
     """
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
-    outcomes: list[Outcome] | None = None
-    if refused is not None:
-        outcomes = [refused for _ in commands]
-    elif catalog.is_compiled and are_plain_updates(catalog.owners, name, commands):
-        outcomes = speedups.extension.apply_part(catalog, encode_part(commands), run_encoded)
-    if outcomes is None:
-        outcomes = []
-        for command in commands:
-            outcomes.append(run_as_owner(catalog, acts_for, command, COMMANDS[type(command)]))
+    outcomes = [
+        refused or run_as_owner(catalog, acts_for, command, COMMANDS[type(command)])
+        for command in commands
+    ]
     catalog.applied.attributed.append((acts_for, commands, outcomes))
     return outcomes
-
-
-def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
-    """Decode and run one command.
-
-    The C extension calls this function for commands that only the Python code can handle.
-    """
-    command = decode_command(encoded)
-    return COMMANDS[type(command)](catalog, command)
 
 
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:

@@ -29,7 +29,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from waypost._protocol.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
+from waypost._protocol.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
@@ -89,7 +89,7 @@ may be evicted earlier.
 FIELDS: Final = 3
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 _Key = TypeVar("_Key")
-Run = Callable[[Part, str], list[Outcome]]
+Run = Callable[[list[Command], str], list[Outcome]]
 """A function that applies one write. Its arguments are the commands and the protocol name."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
@@ -234,7 +234,7 @@ class Origins:
     def _apply_slow_path(
         self,
         index: Revision,
-        part: Part,
+        part: list[Command],
         origin: Origin,
         protocol: str,
         run: Run,
@@ -337,11 +337,11 @@ def _oldest(
     return list(islice(keys, len(table) // _FORGOTTEN_SHARE or 1))
 
 
-def _too_old(origin: Origin, part: Part) -> list[Outcome]:
+def _too_old(origin: Origin, part: list[Command]) -> list[Outcome]:
     refused = Refused(
         TooOld.code,
         f"Write {origin.seq} of client {origin.client!r} is too old to deduplicate, because only "
         f"the last {WRITES_PER_CLIENT} writes are tracked. Read the current state to find out "
         "whether it was applied.",
     )
-    return [refused for command in commands_of(part) if not isinstance(command, ActFor)]
+    return [refused for command in part if not isinstance(command, ActFor)]

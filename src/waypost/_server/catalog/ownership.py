@@ -45,7 +45,6 @@ from waypost._server.catalog.tables.overrides import NO_VALUES
 from waypost._server.catalog.tables.ownership import (
     NODE,
     ROUTING,
-    OwnerTable,
     Share,
     Thing,
     override_thing,
@@ -70,22 +69,6 @@ it can use up all of the registry's lock sessions.
 _SETTERS: Final = frozenset((PutNode, PutCheck, Transact))
 """The commands for which ``_settings_of`` can return operations."""
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def are_plain_updates(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
-    """Return True if the C extension may apply the commands of the identity ``name``.
-
-    This holds if every command re-registers an instance that the identity already owns, with the
-    same encoded size, so that no quota usage changes. A command that names an incarnation usually
-    starts a new one, which the extension would pass back to the Python code.
-    """
-    for command in commands:
-        if type(command) is not Register or (instance := command.instance).incarnation:
-            return False
-        share = owners.owned.get((instance.service, instance.id))
-        if share != Share(name, 1, 0, _ROW_BYTES + len(_encode(instance))):
-            return False
-    return True
 
 
 def run_as_owner(

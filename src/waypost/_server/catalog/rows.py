@@ -1,8 +1,7 @@
 """Encode records as *rows*, the MessagePack bytes in which the catalog stores them.
 
 A decoded record needs eight allocations, while a row needs one and less than half the memory. The
-history and snapshots store rows unchanged, and the C extension builds a row directly from the bytes
-of a command. Records are decoded on every read.
+history and snapshots store rows unchanged. Records are decoded on every read.
 
 Invariant: a row is exactly the output of ``pack`` for its record, so rows are identical on every
 node.

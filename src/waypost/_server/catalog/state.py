@@ -9,7 +9,6 @@ from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, covers
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import NEWEST, V3
-from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import EntryChanges, History
@@ -137,9 +136,6 @@ class Catalog:
         self.owners = OwnerTable()
         self.origins = Origins()
         self.history = History() if history is None else history
-        self.is_compiled = speedups.IS_ACTIVE
-        """True if commands are applied by the C extension, which gives the same results as Python.
-        """
         self.applied = Applied()
         """The effects of the entry being applied, or of the last entry if none is in progress."""
 

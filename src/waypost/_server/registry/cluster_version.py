@@ -68,7 +68,7 @@ class ClusterVersion:
         version, self._initial = self._initial, 0
         if version > self._node.catalog.version:
             commands: list[Command] = [RaiseVersion(version)]
-            self._node.writes.offer(encode_part(commands), commands, self, version)
+            self._node.writes.offer(encode_part(commands), self, version)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Do nothing, because the catalog now has the initial version."""

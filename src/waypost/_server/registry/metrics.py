@@ -46,7 +46,7 @@ GROUPS: Final = {
             "waypost_build_info",
             "gauge",
             "Always 1. The labels describe this node's software.",
-            ("version", "build", "engine"),
+            ("version", "engine"),
         ),
         Definition(
             "waypost_certificate_left_seconds",

@@ -3,7 +3,6 @@
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
 from waypost._protocol.wire import NodeStatus
-from waypost._server.catalog import speedups
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
@@ -48,7 +47,6 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         http_port=node.ports.get("http", 0),
         has_users_certificate=node.settings.has_users_certificate,
         without_token=_anonymous_grants(node.catalog),
-        build=speedups.BUILD,
         cluster_version=node.catalog.version,
         builds=node.cluster_version.builds(),
         site=sites.own_name if sites else "",

@@ -53,7 +53,7 @@ class Machine:
         self._processes: list[subprocess.Popen[bytes]] = []
         directory.mkdir()
         # Other variables, such as proxies and CA bundles, would change the programs' defaults.
-        inherited = ("PATH", "PYTHONPATH", "WAYPOST_PURE")
+        inherited = ("PATH", "PYTHONPATH")
         self.environment = {each: os.environ[each] for each in inherited if each in os.environ}
         self.environment |= {"HOME": str(directory), "LANG": "C.UTF-8"}
         unshare = ["unshare", "--uts", "--pid", "--mount-proc", "--kill-child"]

@@ -18,7 +18,6 @@ from waypost._protocol.commands import (
     SetHealth,
     Suspect,
     Sweep,
-    commands_of,
 )
 
 Entry = dict[str, Any]
@@ -40,7 +39,7 @@ class Naive:
     def apply(self, index: int, batch: LogBatch) -> list[list[int | str]]:
         self.index = index
         self.now_ms = max(self.now_ms, batch.stamp_ms)
-        return [[self._one(command) for command in commands_of(part)] for part in batch.parts]
+        return [[self._one(command) for command in part] for part in batch.parts]
 
     def _one(self, command: Command) -> int | str:
         if isinstance(command, Register):

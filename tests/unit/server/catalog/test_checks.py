@@ -23,7 +23,6 @@ from waypost._protocol.commands import (
     ReportCheck,
     SetHealth,
     Suspect,
-    commands_of,
     decode_batch,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
@@ -474,7 +473,7 @@ def test_an_entry_from_before_there_were_nodes_still_decodes() -> None:
         "91a17881a16ba17681a16d0103a0a77761726e696e67a4736c6f77"
     )
 
-    ((command,),) = map(commands_of, decode_batch(written).parts)
+    ((command,),) = decode_batch(written).parts
 
     assert isinstance(command, Register)
     assert (command.instance.node, command.instance.incarnation) == ("", 3)

@@ -153,13 +153,12 @@ COMMANDS: list[Command] = [
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.sampled_from(COMMANDS), min_size=5, max_size=20))
-def test_record_shows_override_in_python_in_c_and_after_loading(commands: list[Command]):
-    feed, pure = Feed(), Feed()
+def test_record_shows_override_before_and_after_loading(commands: list[Command]):
+    feed, reloaded = Feed(), Feed()
     for command in [Register(instance("i-2")), PROVIDE, *commands]:
-        pure = Feed(load(dump(pure.catalog)))
-        pure.catalog.is_compiled = False
-        assert feed.apply(command) == pure.apply(command)
-        assert digest(feed.catalog) == digest(pure.catalog)
+        reloaded = Feed(load(dump(reloaded.catalog)))
+        assert feed.apply(command) == reloaded.apply(command)
+        assert digest(feed.catalog) == digest(reloaded.catalog)
         check_invariants(feed.catalog)
         table, is_registered = feed.catalog.overrides, "i-1" in feed.ids()
         assert (KEY in table.gone) == (KEY in table.layers and not is_registered)

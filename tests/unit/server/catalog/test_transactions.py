@@ -24,7 +24,6 @@ from waypost._protocol.commands import (
     SetHealth,
     Suspect,
     Transact,
-    commands_of,
     decode_batch,
 )
 from waypost._protocol.health_checks import Check, NodeEntry
@@ -235,7 +234,7 @@ def test_a_transaction_in_an_older_log_and_its_outcome_read_as_they_did() -> Non
 
     command = Transact([PutKey("k", b"v"), ReadKey("k"), CheckKey("k", 3)])
 
-    assert list(map(commands_of, decode_batch(bytes.fromhex(retained)).parts)) == [[command]]
+    assert decode_batch(bytes.fromhex(retained)).parts == [[command]]
     assert decode_transacted(bytes.fromhex("929091920192a76d697373696e67a0")) == Transacted(
         [], [(1, Miss("missing"))]
     )

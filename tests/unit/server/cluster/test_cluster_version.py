@@ -15,7 +15,7 @@ from waypost._protocol.commands import (
     LogBatch,
     RaiseVersion,
     SetAccess,
-    commands_of,
+    decode_part,
     encode_part,
 )
 from waypost._protocol.versions import NEWEST, V1
@@ -115,4 +115,4 @@ def test_initial_version_is_accepted_after_a_peer_has_enabled_authentication() -
 
 def test_unsupported_version_cannot_be_decoded() -> None:
     with pytest.raises(msgspec.ValidationError):
-        commands_of(encode_part([RaiseVersion(NEWEST + 1)]))
+        decode_part(encode_part([RaiseVersion(NEWEST + 1)]))

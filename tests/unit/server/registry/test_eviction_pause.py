@@ -13,6 +13,7 @@ from waypost._protocol.commands import (
     OpenLockSession,
     Register,
     SetHealth,
+    decode_part,
 )
 from waypost._protocol.versions import V2
 from waypost._server.catalog.apply import apply_entry
@@ -63,8 +64,8 @@ class Cluster:
         self.nodes = {name: Liveness(owner) for name, owner in self.owners.items()}
 
     def _owner(self, name: str) -> Any:
-        def offer(_: bytes, commands: list[Command], listener: Any, __: int) -> None:
-            self._proposed.append((commands, listener))
+        def offer(part: bytes, listener: Any, _: int) -> None:
+            self._proposed.append((decode_part(part), listener))
 
         return SimpleNamespace(
             name=name,

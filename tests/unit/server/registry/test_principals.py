@@ -1,5 +1,6 @@
 """A principal's writes are authorized, and have the same effect on every node."""
 
+import asyncio
 from collections.abc import Sequence
 
 import pytest
@@ -11,6 +12,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost.errors import Denied
 from waypost.model import Instance
@@ -28,11 +30,13 @@ class SecuredNode:
         allow = PutIdentity("pay", Grants(register=("pay",)), sha256_of("token"))
         apply_entry(self.catalog, 1, LogBatch(1, [[allow, Secure("fingerprint")]]))
         self.replica = Replica(self.catalog)
-        self.offer = self.replica.offer
+        self.writes = WriteQueue(self.replica, lambda: 0, lambda: 0, asyncio.get_running_loop())
+        self.writes.leads = True
+        self.offer = self.writes.offer
         self.pay = Principal(self, sha256_of("token"))
 
 
-def test_leader_stores_the_values_that_followers_decode() -> None:
+async def test_leader_stores_the_values_that_followers_decode() -> None:
     leader, follower = SecuredNode(), SecuredNode()
     register = Register(Instance("pay", "1", "10.0.0.1", 80, weight=3))
     leader.pay.offer([register], RecordingOwner(), 1)
@@ -57,7 +61,7 @@ def test_leader_stores_the_values_that_followers_decode() -> None:
         Register(Instance("pay", "1", "10.0.0.1", 80, meta={"eureka.vipAddress": "orders"})),
     ],
 )
-def test_cached_permission_does_not_cover_other_services(command: Command) -> None:
+async def test_cached_permission_does_not_cover_other_services(command: Command) -> None:
     pay = SecuredNode().pay
     pay.require([Attach("lease:pay/1", "a", 1_000, 1_000), Register(PAY, "lease:pay/1")])
 

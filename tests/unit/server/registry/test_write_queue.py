@@ -85,7 +85,7 @@ def test_repeated_rejections_do_not_multiply_retries() -> None:
     log.writes.changed(log)
     for seq in range(1, 5):  # nothing follows a transaction in its entry, so these are four
         commands = [Transact([DropKey("a")])]
-        log.writes.offer(encode_part(commands), list(commands), log, seq, Origin("c", seq))
+        log.writes.offer(encode_part(commands), log, seq, Origin("c", seq))
     log.run()
 
     for _ in range(10):

@@ -533,7 +533,7 @@ class ConnectedClient(GrpcConnection):
             return False
         self._node.admit("register")
         if principal is None:
-            self._node.offer(encode_part(commands), commands, self, call, None, NACOS)
+            self._node.offer(encode_part(commands), self, call, None, NACOS)
         else:
             principal.require(commands)
             principal.offer(commands, self, call)

@@ -4,8 +4,7 @@ The hot path for writes is ``take``, ``_write`` and ``Node.offer``, with the res
 ``completed``. It allocates no future, task or dict.
 
 Commands are re-encoded after validation, so that unknown fields and deeply nested values never
-reach the log. The original bytes are only appended as they are if the C extension has verified that
-they contain neither.
+reach the log.
 
 Every request gets exactly one response, which may be a ``Fault``. If any command in a write is
 invalid, none of the commands is proposed.
@@ -22,7 +21,7 @@ from msgspec.structs import replace
 
 from waypost._protocol import wire
 from waypost._protocol.certificates import client_certificate, requested_key
-from waypost._protocol.commands import Deregister, Detach, Origin, Outcome, Register
+from waypost._protocol.commands import Command, Deregister, Detach, Origin, Outcome, encode_part
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import sha256_of
@@ -35,7 +34,6 @@ from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
-from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import may_request
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
 from waypost._server.features.traffic.reports import validate_report
@@ -239,25 +237,18 @@ class RequestHandler:
                 "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
                 field="id",
             )
-        catalog, plain = node.catalog, 0
-        if catalog.is_compiled:
-            name = session.id and session.name
-            plain = speedups.extension.validate(body, name, catalog.services.by_name)
-        commands: Any = range(plain) if plain and principal is None else wire.decode_write(body)
-        is_registering = plain or prepare_commands(commands, node, session, self._checks_from)
+        commands = wire.decode_write(body)
+        is_registering = prepare_commands(commands, node, session, self._checks_from)
         node.admit("register" if is_registering else "deregister")
+        write: list[Command] = [*commands]
+        if principal is not None:
+            principal.require(write)
+        self._connection.write_began()
         if principal is None:
             origin = Origin(self.client, frame_id) if self.client else None
-            part = body if plain else wire.encode(commands)
-            self._connection.write_began()
-            node.offer(part, commands, self, frame_id, origin, NATIVE)
-            return
-        for place in range(plain):  # Replace the client's session name with the full session id.
-            if (given := commands[place]).session:
-                commands[place] = Register(given.instance, session.id, given.health, given.why)
-        principal.require(commands)
-        self._connection.write_began()
-        principal.offer(commands, self, frame_id, self.client, is_decoded=plain > 0)
+            node.offer(encode_part(write), self, frame_id, origin, NATIVE)
+        else:
+            principal.offer(write, self, frame_id, self.client)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Send the outcomes of a committed write to the client."""

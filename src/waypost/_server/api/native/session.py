@@ -82,7 +82,7 @@ class ConnectionSession:
 
     def _offer(self, command: Command, owner: Owner, frame_id: int) -> None:
         if self.principal is None:
-            self._node.offer(encode_part([command]), [command], owner, frame_id, None, NATIVE)
+            self._node.offer(encode_part([command]), owner, frame_id, None, NATIVE)
         else:
             self.principal.offer([command], owner, frame_id)
 

@@ -690,9 +690,7 @@ class CheckRunner:
             log.debug("%s: %s", entry.key, error)
             return
         entry.is_proposing = True
-        self._node.offer(
-            encode_part([*commands]), [*commands], _ProposalListener(entry, self._probe_in), 0
-        )
+        self._node.offer(encode_part([*commands]), _ProposalListener(entry, self._probe_in), 0)
 
     def _state(self, entry: RosterEntry) -> CheckState | None:
         service, instance_id, node, check_id = entry.key

@@ -13,7 +13,6 @@ from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._protocol.problems import KINDS
-from waypost._server.catalog import speedups
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -110,7 +109,7 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)
     syncs = [({"le": bound}, float(below)) for bound, below in buckets]
     syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
-    build = {"version": exact_version(), "build": speedups.BUILD, "engine": status.epoch.engine}
+    build = {"version": exact_version(), "engine": status.epoch.engine}
     return [
         metric("waypost_build_info", [(build, 1)]),
         metric("waypost_members", count),

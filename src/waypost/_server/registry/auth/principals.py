@@ -21,7 +21,6 @@ from waypost._protocol.commands import (
     Origin,
     Outcome,
     Refused,
-    commands_of,
     encode_part,
 )
 from waypost._protocol.identities import (
@@ -78,7 +77,6 @@ class WritingNode(Protocol):
     def offer(
         self,
         part: bytes,
-        commands: list[Command],
         owner: Owner,
         request_id: int,
         origin: Origin | None = None,
@@ -180,7 +178,6 @@ class Principal:
         request_id: int,
         client: str | None = None,
         protocol: str = "",
-        is_decoded: bool = False,
         is_second: bool = False,
     ) -> None:
         """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``.
@@ -191,7 +188,6 @@ class Principal:
             request_id: The number that is passed to ``owner``.
             client: The client id that, together with ``request_id``, deduplicates the write.
             protocol: The protocol for the history, if it differs from the principal's protocol.
-            is_decoded: Whether all values in ``commands`` come from the MessagePack decoder.
             is_second: Whether this is the retry of a write whose identity has changed.
         """
         acts_for, usage = self._acts_for, self.usage
@@ -200,12 +196,7 @@ class Principal:
             acts_for = self._acts_for = ActFor(
                 identity.name, identity.generation, self.protocol, self.address, quota
             )
-        whole = [acts_for, *commands]
-        part = encode_part(whole)
-        if not is_decoded:
-            # The leader applies ``whole``, which must be exactly the list that other nodes decode.
-            # For example, the decoder converts an integer weight to a float.
-            whole = commands_of(part)
+        part = encode_part([acts_for, *commands])
         if usage is not None:
             try:
                 usage.begin_write(len(commands), len(part))
@@ -218,7 +209,7 @@ class Principal:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
             origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
-        self._node.offer(part, whole, write, request_id, origin, protocol)
+        self._node.offer(part, write, request_id, origin, protocol)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)

@@ -472,7 +472,7 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     request_id, done = node.awaited.expect()
     if principal is None:
-        node.offer(encode_part(commands), commands, node.awaited, request_id, None, PROTOCOL.get())
+        node.offer(encode_part(commands), node.awaited, request_id, None, PROTOCOL.get())
     else:
         principal.offer(commands, node.awaited, request_id, None, PROTOCOL.get())
     return await done

@@ -214,7 +214,7 @@ class Liveness:
 
     def _offer(self, commands: list[Command]) -> None:
         listener = _ProposedExpiry(self, commands[0])
-        self._node.writes.offer(encode_part(commands), commands, listener, 0)
+        self._node.writes.offer(encode_part(commands), listener, 0)
 
     def committed(self, command: Command) -> None:
         """Handle the successful commit of a command that this node proposed."""

@@ -19,8 +19,8 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.commands import Origin, Outcome
-from waypost._server.registry.writes.replica import Commands, Owner, Proposal
+from waypost._protocol.commands import Command, Origin, Outcome
+from waypost._server.registry.writes.replica import Owner, Proposal
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     FORWARD,
@@ -107,7 +107,7 @@ class Forwarding:
     def offer(
         self,
         part: bytes,
-        commands: Commands,
+        commands: list[Command],
         owner: Owner,
         request_id: int,
         origin: Origin | None,

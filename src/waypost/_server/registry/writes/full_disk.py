@@ -99,8 +99,7 @@ class Reserve:
         The accounts in ``charged`` have already been charged for the overhead of this entry. A
         write that did not fit in the previous entry has already been charged for its own size.
         """
-        part, *_, origin, protocol = item
-        write = commands.commands_of(part)
+        part, write, _, _, origin, protocol = item
         if not all(_is_essential(command, catalog) for command in write):
             return False
         first = write[0] if write else None

@@ -13,14 +13,13 @@ Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._protocol.commands import Origin, commands_of, version_needed
+from waypost._protocol.commands import Command, Origin, decode_part, version_needed
 from waypost._protocol.versions import NEWEST
-from waypost._server.catalog import speedups
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
 from waypost._server.registry.writes.full_disk import Reserve
-from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
+from waypost._server.registry.writes.replica import Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
 from waypost._server.runtime.timers import Timers
 from waypost._server.transport import peer_frames
@@ -78,7 +77,6 @@ class WriteQueue:
     def offer(
         self,
         part: bytes,
-        commands: Commands,
         owner: Owner,
         request_id: int,
         origin: Origin | None = None,
@@ -86,10 +84,15 @@ class WriteQueue:
     ) -> None:
         """Queue a write and report its outcome to ``owner``.
 
-        ``part`` is the encoded form of ``commands``. ``origin`` is a deduplication id, which
-        ensures that the write takes effect only once even if the client resubmits it to another
-        node.
+        ``part`` is the result of ``encode_part``. ``origin`` is a deduplication id, which ensures
+        that the write takes effect only once even if the client resubmits it to another node.
+
+        Raises:
+            msgspec.DecodeError: The write is malformed, and would stop every node that applied it.
         """
+        # The leader must apply exactly the values that the other nodes decode. For example, the
+        # decoder converts an integer weight to a float.
+        commands = decode_part(part)
         if self.failure is not None:
             owner.failed(request_id, self.failure)
             return
@@ -243,18 +246,9 @@ class WriteQueue:
             return
         origins = message.origins or [None] * len(message.parts)
         protocols = message.protocols or [""] * len(message.parts)
-        commands = list(map(self._read, message.parts))
-        writes = list(zip(message.parts, commands, origins, protocols, strict=True))
-        for number, (part, its_commands, origin, protocol) in enumerate(writes):
-            self.offer(part, its_commands, owner, number, origin, protocol)
-
-    def _read(self, part: bytes) -> Commands:
-        """Validate a forwarded write and return its commands.
-
-        Validation is required because a malformed log entry would stop every node that applies it.
-        """
-        count = speedups.extension.count(part) if self._replica.catalog.is_compiled else 0
-        return range(count) if count else commands_of(part)
+        writes = list(zip(message.parts, origins, protocols, strict=True))
+        for number, (part, origin, protocol) in enumerate(writes):
+            self.offer(part, owner, number, origin, protocol)
 
     def refuse_all(self, error: WaypostError) -> None:
         """Fail all pending and future writes."""
@@ -263,7 +257,7 @@ class WriteQueue:
         self.forwarding.refuse_all(error)
 
 
-def _too_new(commands: Iterable[object], version: int) -> Rejected | None:
+def _too_new(commands: Iterable[Command], version: int) -> Rejected | None:
     """Return an error if a command needs a higher cluster version, which older nodes may lack."""
     needed = max(map(version_needed, commands), default=0)
     if needed <= version:

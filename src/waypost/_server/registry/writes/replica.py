@@ -1,6 +1,6 @@
 """Apply committed writes to the catalog, and report the outcome of each write to its submitter.
 
-An API encodes a write once, and adds both the encoded and the decoded commands to the open batch.
+The write queue adds both the encoded and the decoded commands of a write to the open batch.
 The open batch grows while the previous batch is in flight, and then becomes one log entry. When the
 entry is committed, this node applies the commands that it still has in memory, while other nodes
 decode the entry. Outcomes are matched to writes by position, which avoids a future per command.
@@ -21,7 +21,6 @@ from waypost._protocol.commands import (
     LogBatch,
     Origin,
     Outcome,
-    Part,
     Transact,
     cost_of,
     decode_batch,
@@ -57,13 +56,7 @@ class Owner(Protocol):
         ...
 
 
-Commands = list[Command] | range
-"""The decoded commands of a write.
-
-The compiled extension applies writes directly from their bytes and needs only the number of
-commands. When the extension is in use, a ``range`` of that length replaces the list.
-"""
-Item = tuple[bytes, Commands, Owner, int, Origin | None, str]
+Item = tuple[bytes, list[Command], Owner, int, Origin | None, str]
 """One queued write: its bytes, commands, owner, request id, origin and protocol.
 
 A plain tuple is the cheapest type to create and unpack on this hot path.
@@ -85,7 +78,7 @@ class Proposal:
         return list(map(itemgetter(0), self.items))
 
     @property
-    def commands(self) -> list[Commands]:
+    def commands(self) -> list[list[Command]]:
         return list(map(itemgetter(1), self.items))
 
     @property
@@ -149,7 +142,7 @@ class Replica:
     def offer(
         self,
         part: bytes,
-        commands: Commands,
+        commands: list[Command],
         owner: Owner,
         request_id: int,
         origin: Origin | None = None,
@@ -180,21 +173,8 @@ class Replica:
         self._open = batch.cut(BATCH_BYTES_MAX, _writes_in_next_entry(batch.items))
         self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
-        # The compiled extension applies anonymous writes from their bytes. All other writes need
-        # their commands, so reuse those that are already decoded.
-        is_compiled = self.catalog.is_compiled
-        parts: list[Part] = [
-            commands
-            if type(commands) is list
-            and commands
-            and (not is_compiled or type(commands[0]) is ActFor)
-            else part
-            for part, commands, _, _, _, _ in batch.items
-        ]
-        self._sealed[self._last_batch_id] = (
-            batch,
-            LogBatch(stamp_ms, parts, origins, wall_ms, protocols),
-        )
+        decoded = LogBatch(stamp_ms, batch.commands, origins, wall_ms, protocols)
+        self._sealed[self._last_batch_id] = batch, decoded
         return self._last_batch_id, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
 
     def committed(self, index: int, payload: bytes | memoryview, batch_id: int) -> Applied:
@@ -254,7 +234,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     """Return how many of the queued writes may share the next log entry.
 
     An entry is applied in one step, so its writes may together have only as many commands as one
-    write. Writes that the compiled extension applies are much faster, and do not count.
+    write.
 
     A transaction must be the last write in its log entry. A transaction returns the revisions of
     the keys that it set, and clients use those revisions for compare-and-set. All writes in an
@@ -264,13 +244,12 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     cost = 0
     for count, item in enumerate(items):
         commands = item[1]
-        if type(commands) is list and commands:
-            for command in commands:
-                # The ``ActFor`` of an authenticated write only names its sender.
-                if type(command) is not ActFor:
-                    cost += cost_of(command)
-            if cost > COMMANDS_PER_WRITE_MAX and count:
-                return count
-            if type(commands[-1]) is Transact:
-                return count + 1
+        for command in commands:
+            # The ``ActFor`` of an authenticated write only names its sender.
+            if type(command) is not ActFor:
+                cost += cost_of(command)
+        if cost > COMMANDS_PER_WRITE_MAX and count:
+            return count
+        if commands and type(commands[-1]) is Transact:
+            return count + 1
     return len(items)
