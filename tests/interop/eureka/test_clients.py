@@ -19,8 +19,8 @@ from tests.interop.eureka.programs import (
 )
 from tests.interop.over_http import Api, eventually
 from tests.interop.prometheus.program import Scraped
+from tests.support.odd_instances import INSTANCES
 from tests.support.process_cluster import ClusterProcesses
-from tests.unit.server.api.odd_instances import INSTANCES
 
 Start = Callable[..., Client]
 CLIENTS: dict[str, Start] = {"py": python_client, "js": js_client, "java": java_client}

@@ -9,7 +9,7 @@ import pytest
 
 import waypost
 from tests.interop.sync.servers import WAYPOST, Kubernetes
-from tests.system.security.secured import administer, allow, connection_string_for
+from tests.support.secured import administer, allow, connection_string_for
 from tests.unit.server.agent.running import running
 from tests.unit.server.api.native.world import until
 from waypost._client.admin import read_status

@@ -20,7 +20,7 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.unit.server.api.native.peer import Peer
+from tests.support.native_peer import Peer
 from tests.unit.server.api.native.world import World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Deregister, Register, SetHealth

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
-from tests.system.security.secured import connection_string_for
+from tests.support.secured import connection_string_for
 from tests.unit.server.api.mounted import mounted
 from tests.unit.server.api.rest.world import World
 from waypost._server.cluster.startup import NodeConfig

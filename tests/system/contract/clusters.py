@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 
 import httpx2
 
+from tests.support.native_peer import Peer
 from tests.support.ports import free_ports
 from tests.system.contract.engines import Engine
 from tests.system.etcd.servers import EtcdServer
-from tests.unit.server.api.native.peer import Peer
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.commands import Command, Deregister

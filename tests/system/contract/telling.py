@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from tests.unit.server.api.native.peer import Peer
+from tests.support.native_peer import Peer
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost.model import Change

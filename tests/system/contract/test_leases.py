@@ -3,10 +3,10 @@
 import asyncio
 import time
 
+from tests.support.native_peer import Peer
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
 from tests.system.contract.telling import following
-from tests.unit.server.api.native.peer import Peer
 from waypost._protocol import wire
 from waypost.model import Instance
 

@@ -2,11 +2,11 @@
 
 import asyncio
 
+from tests.support.native_peer import Peer, number
 from tests.support.process_cluster import RawConnection
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
 from tests.system.contract.telling import watched
-from tests.unit.server.api.native.peer import Peer, number
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Deregister, Register, SetHealth
 from waypost.model import Instance

@@ -10,9 +10,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.support.secured import allow, connection_string_for
 from tests.system.etcd.logs import writer
 from tests.system.etcd.servers import EtcdServer
-from tests.system.security.secured import allow, connection_string_for
 from tests.unit.server.cluster.nodes import scenario
 from waypost._client.admin import read_status
 from waypost._client.backoff import Backoff

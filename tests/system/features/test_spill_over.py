@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.system.security.secured import administer, allow, bearer, connection_string_for
+from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.unit.server.api.mounted import mounted
 from tests.unit.server.registry.sites.test_apis import dig
 from tests.unit.server.registry.sites.world import World, ids, until

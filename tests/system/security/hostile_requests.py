@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from tests.unit.server.api.odd_instances import CHECKS, INSTANCES, NAMES
+from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ClientCommand,

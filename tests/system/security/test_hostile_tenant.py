@@ -21,13 +21,13 @@ import msgspec
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
+from tests.support.nacos_peer import Peer as NacosPeer
+from tests.support.nacos_peer import payload
+from tests.support.secured import allow, bearer, connected
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
-from tests.system.security.secured import allow, bearer, connected
 from tests.unit.server.api.dns.serving import World as Dns
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.nacos.peer import Peer as NacosPeer
-from tests.unit.server.api.nacos.peer import payload
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._protocol import wire

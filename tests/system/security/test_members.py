@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.support.secured import administer, allow, connected, connection_string_for
 from tests.system.contract.clusters import eventually, until
-from tests.system.security.secured import administer, allow, connected, connection_string_for
 from tests.unit.server.cluster.nodes import World, scenario
 from tests.unit.server.cluster.test_peer_credentials import secret, send_first_frame
 from waypost._client.admin import read_status, request_access, request_cluster

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
-from tests.system.security.secured import administer, allow, connection_string_for
+from tests.support.secured import administer, allow, connection_string_for
 from tests.unit.integrations.replicas import until
 from tests.unit.server.cluster.nodes import scenario
 from waypost._client import own_host

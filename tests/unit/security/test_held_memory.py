@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
+from tests.support.nacos_peer import UNARY, framed, payload
+from tests.support.nacos_peer import Peer as NacosPeer
+from tests.support.secured import allow, bearer, connected
 from tests.system.contract.clusters import until
-from tests.system.security.secured import allow, bearer, connected
 from tests.unit.server.api.mounted import Mounted, mounted
-from tests.unit.server.api.nacos.peer import UNARY, framed, payload
-from tests.unit.server.api.nacos.peer import Peer as NacosPeer
 from waypost._protocol import wire
 from waypost._protocol.commands import PutKey
 from waypost._protocol.frames import encode_frame

@@ -7,10 +7,10 @@ import struct
 import httpx2
 import pytest
 
+from tests.support.native_peer import refusal
+from tests.support.secured import allow, bearer, connected
 from tests.system.contract.clusters import until
-from tests.system.security.secured import allow, bearer, connected
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.native.peer import refusal
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._server.app import Server

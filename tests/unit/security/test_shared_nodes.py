@@ -7,7 +7,7 @@ import httpx2
 import pytest
 from dnslib import DNSRecord
 
-from tests.system.security.secured import allow, bearer, connected
+from tests.support.secured import allow, bearer, connected
 from tests.unit.server.api.dns.serving import World
 from tests.unit.server.api.mounted import Mounted
 from waypost._protocol import wire

@@ -8,7 +8,7 @@ import threading
 import httpx2
 import pytest
 
-from tests.system.security.secured import (
+from tests.support.secured import (
     administer,
     allow,
     bearer,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.security.secured import administer, allow, bearer, connection_string_for
+from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.unit.server.agent.running import RunningAgent, running, until
 from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._client.connection import ClientOrigin, open_connection

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.system.security.secured import connected
+from tests.support.nacos_peer import Peer as NacosPeer
+from tests.support.nacos_peer import framed, payload
+from tests.support.secured import connected
 from tests.unit.server.api.consul.test_blocking_queries import until
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.nacos.peer import Peer as NacosPeer
-from tests.unit.server.api.nacos.peer import framed, payload
 from waypost._protocol import field_limits, wire
 from waypost._protocol.commands import PutCheck, PutKey, Register, RegisterChecked
 from waypost._protocol.health_checks import Check

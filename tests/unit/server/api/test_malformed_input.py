@@ -12,8 +12,8 @@ from urllib.parse import quote, urlencode
 import msgspec
 import pytest
 
+from tests.support.nacos_peer import Peer as NacosPeer
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.nacos.peer import Peer as NacosPeer
 from tests.unit.server.api.native.world import opened
 from waypost._protocol import wire
 from waypost._protocol.host_port import split_host_port

@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from tests.support.native_peer import Peer
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.api.mounted import Mounted, mounted
-from tests.unit.server.api.native.peer import PATIENCE_S, Peer
 from tests.unit.server.api.rest.world import until
 from tests.unit.server.features.checks.servers import hangs, responds_with, target
 from waypost._protocol import wire
@@ -98,7 +99,7 @@ ATTACKS = (
 
 async def output(server: Mounted) -> str:
     """What the check says once there is a first result."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             states = server.registry.unfiltered.catalog.checks.own(("web", "web"))
             if states and states[0].output:

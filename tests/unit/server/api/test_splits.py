@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 import waypost
+from tests.support.native_peer import Peer, refusal
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.native.peer import Peer, refusal
 from waypost._protocol import wire
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import Grants, sha256_of, token_of

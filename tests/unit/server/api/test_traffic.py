@@ -15,9 +15,9 @@ import pytest
 from rich.console import Console
 
 import waypost
+from tests.support.native_peer import Peer
 from tests.unit.integrations.replicas import until
 from tests.unit.server.api.mounted import Mounted, mounted
-from tests.unit.server.api.native.peer import Peer
 from tests.unit.server.api.rest.test_metrics import parsed
 from waypost._cli import top
 from waypost._client.registry import core_of

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.odd_instances import INSTANCES
+from tests.support.odd_instances import INSTANCES
 from waypost._server.api.eureka.xml import decode_name, element, encode_name, parse
 from waypost._server.interop.eureka.bodies import (
     SECURE_PORT,

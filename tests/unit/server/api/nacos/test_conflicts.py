@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.unit.server.api.nacos.peer import Peer
+from tests.support.nacos_peer import Peer
 from tests.unit.server.api.nacos.world import World, until
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 1}

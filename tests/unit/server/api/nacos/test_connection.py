@@ -7,9 +7,9 @@ from random import Random
 import grpc
 import pytest
 
+from tests.support.nacos_peer import UNARY, framed, payload, read
 from tests.support.ports import free_ports
 from tests.unit.server.api.mounted import mounted
-from tests.unit.server.api.nacos.peer import UNARY, framed, payload, read
 from tests.unit.server.api.nacos.world import World, until
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.unit.server.api.nacos.peer import ports
+from tests.support.nacos_peer import ports
 from tests.unit.server.api.nacos.world import World, until
 from waypost._protocol.commands import Expire
 from waypost._server.interop.nacos.names import read_name

@@ -5,7 +5,7 @@ from hashlib import md5
 
 import pytest
 
-from tests.system.security.secured import allow
+from tests.support.secured import allow
 from tests.unit.server.api.nacos.world import World, until
 from waypost._server.listeners import HttpListener
 

@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.system.security.secured import administer, allow, bearer
-from tests.unit.server.api.nacos.peer import Peer
+from tests.support.nacos_peer import Peer
+from tests.support.secured import administer, allow, bearer
 from tests.unit.server.api.nacos.world import World
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.api.nacos import logins

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from tests.support.nacos_peer import Peer
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.nacos.peer import Peer
 from waypost.model import Record
 
 

@@ -9,7 +9,7 @@ import tracemalloc
 import pytest
 import uvloop
 
-from tests.unit.server.api.native.peer import Peer, number
+from tests.support.native_peer import Peer, number
 from tests.unit.server.api.native.world import World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Register

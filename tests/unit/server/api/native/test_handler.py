@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from tests.unit.server.api.native.peer import Peer, number, refusal
+from tests.support.native_peer import Peer, number, refusal
 from tests.unit.server.api.native.world import CLUSTER, World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import (

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.native.peer import Peer, number
+from tests.support.native_peer import Peer, number
 from tests.unit.server.api.native.world import World, until
 from tests.unit.server.catalog.test_permissions import ANYTHING, REQUESTS
 from waypost._protocol import wire

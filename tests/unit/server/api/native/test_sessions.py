@@ -2,7 +2,7 @@
 
 import contextlib
 
-from tests.unit.server.api.native.peer import refusal
+from tests.support.native_peer import refusal
 from tests.unit.server.api.native.world import World, until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked

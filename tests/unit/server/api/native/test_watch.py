@@ -1,6 +1,6 @@
 """A watch delivers a snapshot, followed by every change exactly once and in order."""
 
-from tests.unit.server.api.native.peer import Peer
+from tests.support.native_peer import Peer
 from tests.unit.server.api.native.world import World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth

@@ -19,7 +19,7 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
-from tests.system.security.secured import (
+from tests.support.secured import (
     administer,
     allow,
     bearer,

@@ -4,30 +4,29 @@ import asyncio
 import socket
 from typing import Any
 
+from tests.support.waiting import TIMEOUT_S
 from waypost._client.connection import error_of
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Outcome, Refused, Register
 from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost.model import Instance
 
-PATIENCE_S = 60
-"""Only a peer that is stuck takes so long, however busy the machine is."""
-
 
 class Peer:
-    """One connection.  Nothing is read or answered but by the test, unless it is ``polite``."""
+    """A connection that reads and responds only when the test calls it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
         self._frames = FrameReader(wire.RESPONSE_BYTES_MAX)
-        self._whole: list[Frame] = []
+        self._unread: list[Frame] = []
         self._last_id = 100
         self.is_polite = False
-        """Whether it answers pings while it listens, and overhears that the node is going."""
+        """Whether ``frame`` responds to PING frames and skips GOING frames."""
 
     @classmethod
-    async def connect(cls, address: tuple[str, int], receive_bytes: int) -> "Peer":
+    async def connect(cls, address: tuple[str, int], receive_bytes: int = 0) -> "Peer":
+        """Connect without a handshake. ``receive_bytes`` limits the receive buffers."""
         sock = socket.socket()
         sock.setblocking(False)
         if receive_bytes:
@@ -39,7 +38,7 @@ class Peer:
             raise
         return cls(*await asyncio.open_connection(sock=sock, limit=receive_bytes or 1 << 16))
 
-    # Saying
+    # Sending
 
     def raw(self, *chunks: bytes) -> None:
         self._writer.write(b"".join(chunks))
@@ -75,45 +74,45 @@ class Peer:
         return wire.decode_resolved(await self.receive(wire.RESOLVED, frame_id))
 
     async def fence(self) -> list[Frame]:
-        """Return what the node had said before it took what was said until now."""
+        """Make a round trip, and return the frames that arrived before its response."""
         frame_id = self.request(wire.PING)
         before: list[Frame] = []
         while (frame := await self.frame())[:2] != (wire.PONG, frame_id):
             before.append(frame)
         return before
 
-    # Hearing
+    # Receiving
 
     async def frame(self) -> Frame:
-        """The next frame.  ``EOFError`` when the node has closed."""
-        async with asyncio.timeout(PATIENCE_S):
+        """Return the next frame. Raise ``EOFError`` if the node has closed the connection."""
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
-                while not self._whole:
+                while not self._unread:
                     chunk = await self._reader.read(1 << 20)
                     if not chunk:
                         raise EOFError
-                    self._whole = self._frames.feed(chunk)
-                kind, frame_id, body = self._whole.pop(0)
+                    self._unread = self._frames.feed(chunk)
+                kind, frame_id, body = self._unread.pop(0)
                 if not self.is_polite or kind not in (wire.PING, wire.GOING):
                     return kind, frame_id, body
                 if kind == wire.PING:
                     self.send_frame(wire.PONG, frame_id)
 
     async def some_bytes(self) -> bytes:
-        """Read a little, and look at none of it."""
-        async with asyncio.timeout(PATIENCE_S):
+        """Read some bytes without parsing them."""
+        async with asyncio.timeout(TIMEOUT_S):
             return await self._reader.read(1 << 16)
 
     async def receive(self, kind: int, frame_id: int) -> bytes:
-        """The body of the next frame, which must be this one.
+        """Return the body of the next frame, which must have this kind and id.
 
-        A refusal raises what a client would raise for it.
+        An unexpected FAULT frame raises the same error as in the client library.
         """
         received, received_id, body = await self.frame()
         if received == wire.FAULT != kind:
             raise error_of(wire.decode_fault(body))
         assert (received, received_id) == (kind, frame_id), (
-            f"heard {received} {received_id}: {body[:200]!r}"
+            f"Unexpected frame {received} {received_id}: {body[:200]!r}"
         )
         return body
 
@@ -121,17 +120,17 @@ class Peer:
         return wire.decode_fault(await self.receive(wire.FAULT, frame_id))
 
     async def receives_eof(self) -> bool:
-        """Whether the node closes without another word."""
+        """Return True if the node closes the connection without sending another frame."""
         try:
             await self.frame()
         except EOFError:
             return True
         return False
 
-    # Going
+    # Closing
 
     def close(self) -> None:
-        """Close, as a process does that ends."""
+        """Close the connection gracefully, like a process that exits."""
         self._writer.close()
 
     def abort(self) -> None:
@@ -139,11 +138,13 @@ class Peer:
 
 
 def number(outcome: Outcome) -> int:
+    """Return the result of a command that must have succeeded."""
     assert not isinstance(outcome, Refused), outcome.message
     return outcome
 
 
 def refusal(outcomes: wire.Outcomes) -> Refused:
+    """Return the refusal of a write's only command."""
     (outcome,) = outcomes.outcomes
     assert isinstance(outcome, Refused), outcome
     return outcome

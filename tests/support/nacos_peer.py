@@ -129,7 +129,7 @@ class Peer(asyncio.Protocol):
 
 
 def read(data: bytes) -> dict[str, Any]:
-    """The body of a payload, with its type as ``kind``."""
+    """Decode the body of a payload, and add its type as ``kind``."""
     fields = FieldValues(data)
     kind = FieldValues(fields.octets(2)).octets(3).decode()
     return msgspec.json.decode(FieldValues(fields.octets(3)).octets(2)) | {"kind": kind}

@@ -1,11 +1,11 @@
-"""Helpers for a secured in-process node that serves all APIs."""
+"""Manage the identities of an in-process node, and connect to it with a token."""
 
 import contextlib
 import secrets
 from collections.abc import AsyncIterator
 from typing import Any
 
-from tests.unit.server.api.native.peer import Peer
+from tests.support.native_peer import Peer
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.wire import AccessRequest, AccessState
@@ -14,7 +14,7 @@ from waypost._server.pki.operator_token import operator_token
 
 
 def connection_string_for(node: Server, token: str = "") -> str:
-    """The connection string of a token, or of the operator."""
+    """Return the connection string for a token, which defaults to the operator's."""
     token = token or operator_token(node.node.operator_keys[0])
     return f"{token}@{node.native_address}#{node.node.fingerprint}".removesuffix("#")
 
@@ -24,9 +24,9 @@ async def administer(node: Server, *request: Any, **more: Any) -> AccessState:
 
 
 async def allow(node: Server, name: str, **grants: Any) -> str:
-    """Make an identity, and return its token."""
-    token, usual = secrets.token_hex(), {"register": (name,), "resolve": ("*",)}
-    await administer(node, "allow", name, Grants(**usual | grants), sha256_of(token))
+    """Create an identity, and return its token."""
+    token, defaults = secrets.token_hex(), {"register": (name,), "resolve": ("*",)}
+    await administer(node, "allow", name, Grants(**defaults | grants), sha256_of(token))
     return token
 
 
@@ -36,10 +36,10 @@ def bearer(token: str) -> dict[str, str]:
 
 @contextlib.asynccontextmanager
 async def connected(node: Server, token: str | None = None) -> AsyncIterator[Peer]:
-    """A raw connection to the native port, greeted if there is a token."""
+    """Open a raw native connection. Complete the handshake unless ``token`` is None."""
     host, _, port = node.native_address.rpartition(":")
     peer = await Peer.connect((host, int(port)), 0)
-    peer.is_polite = True  # a test may take long enough for the node to ping
+    peer.is_polite = True  # A test may take long enough for the node to send a ping.
     try:
         if token is not None:
             await peer.hello(token=token)
