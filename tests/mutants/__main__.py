@@ -82,7 +82,7 @@ def main() -> int:
             survivors += not killer
             killers |= {killer} - {""}
             print(
-                f"{fate:20} {seconds:6.1f} s  {mutant.row:>4}  {mutant.name}: {output}", flush=True
+                f"{fate:20} {seconds:6.1f} s  {mutant.bug:>4}  {mutant.name}: {output}", flush=True
             )
         if args.seconds is None and not _all_pass_unchanged(sorted(killers), pool):
             survivors = tried

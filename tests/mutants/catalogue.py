@@ -1,6 +1,6 @@
 """The list of mutants, each of which reintroduces a known bug of consensus systems.
 
-``row`` is either the bug number that the consensus scripts are named after, or the guarantee that
+``bug`` is either the bug number that the consensus scripts are named after, or the guarantee that
 the mutant violates. The letter of a guarantee gives its area: G for the core, D for the driver, E
 for epochs, L for liveness, S for security and W for watches.
 """
@@ -11,7 +11,7 @@ import msgspec
 class Mutant(msgspec.Struct, frozen=True):
     """A change to one function that introduces a bug."""
 
-    row: str
+    bug: str
     name: str
     """A short description of the faulty behavior."""
     module: str
@@ -35,7 +35,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "2",
-        "an-old-append-cuts-the-log",
+        "stale-append-truncates-the-log",
         _C + "merge",
         "    if first > end:\n        return end\n",
         "    if first > end:\n        if end < log.last and end > state.commit:\n"
@@ -45,7 +45,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "3",
-        "a-compacted-entry-is-looked-at-again",
+        "merge-reads-a-compacted-entry",
         _C + "merge",
         "range(max(first, min(state.commit, log.first_fault - 1) + 1), end)",
         "range(first, end)",
@@ -53,21 +53,21 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "4",
-        "raft-follower-commits-past-what-is-verified",
+        "raft-commits-unverified-entries",
         _C + "raft",
         "self._learn_commit(min(message.commit, follower.verified))",
         "self._learn_commit(min(message.commit, state.log.last))",
     ),
     Mutant(
         "4",
-        "paxos-acceptor-decides-past-what-is-verified",
+        "paxos-commits-unverified-entries",
         _C + "paxos",
         "self._learn_commit(min(message.commit, follower.verified))",
         "self._learn_commit(min(message.commit, state.log.last))",
     ),
     Mutant(
         "5",
-        "a-commit-index-goes-back",
+        "commit-index-decreases",
         _C + "roles",
         "        if index <= state.commit:\n            return\n",
         "        if index == state.commit:\n            return\n",
@@ -82,7 +82,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "6",
-        "a-match-goes-back",
+        "match-index-decreases",
         _C + "progress",
         "self.match = max(self.match, match)\n        window",
         "self.match = match\n        window",
@@ -97,56 +97,56 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "7",
-        "the-best-one-stands-for-the-quorum",
+        "quorum-is-one-member-short",
         _C + "quorum",
         "return sorted(values, reverse=True)[quorum - 1]",
         "return sorted(values, reverse=True)[max(0, quorum - 2)]",
     ),
     Mutant(
         "8",
-        "an-ack-before-the-fsync",
+        "ack-before-fsync",
         _C + "follower",
         "return min(self.verified, self._state.durable) if self.is_synchronised else 0",
         "return self.verified if self.is_synchronised else 0",
     ),
     Mutant(
         "8",
-        "a-leader-counts-what-it-has-not-synced",
+        "leader-counts-its-unsynced-entries",
         _C + "leader",
         "matches.append(state.durable if state.journal.hard_state_is_durable else 0)",
         "matches.append(state.log.last)",
     ),
     Mutant(
         "9",
-        "a-promise-before-the-fsync",
+        "promise-before-fsync",
         _C + "journal",
         "self._held.append((self.seq + 1 if self._is_due else self.seq, dst, message))",
         "self._held.append((0, dst, message))",
     ),
     Mutant(
         "10",
-        "an-fsync-of-what-was-replaced-counts",
+        "fsync-of-a-replaced-entry-counts",
         _C + "journal",
         "self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)",
         "pass",
     ),
     Mutant(
         "12",
-        "a-snapshot-keeps-a-conflicting-log",
+        "snapshot-keeps-a-conflicting-log",
         _C + "member_state",
         "        if is_same:\n            if snap.index",
         "        if is_same or snap.index <= log.last:\n            if snap.index",
     ),
     Mutant(
         "13",
-        "an-older-snapshot-is-installed",
+        "older-snapshot-is-installed",
         _C + "member_state",
         "        if snap.index <= self.visible:\n            return False\n",
         "",
     ),
     Mutant(
         "16",
-        "a-refusal-without-a-hint-by-term",
+        "conflict-hint-ignores-terms",
         _C + "log",
         "return self.base + bisect_right("
         "self._entries, ballot, hi=upto - self.base, key=_ballot_of)",
@@ -162,7 +162,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "17",
-        "raft-forgets-its-vote-when-it-hears-a-leader",
+        "raft-append-clears-the-vote",
         _C + "raft",
         "if message.ballot.round > state.journal.promised.round:\n"
         "            state.journal.promise(message.ballot)",
@@ -172,14 +172,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "18",
-        "a-promise-counts-as-often-as-it-comes",
+        "duplicate-promise-counts-twice",
         _C + "campaign",
         "self.promises.setdefault(src, promise)",
         "self.promises[src + 1_000_000 * len(self.promises)] = promise",
     ),
     Mutant(
         "18",
-        "raft-elects-whoever-asks-with-a-short-log",
+        "raft-votes-for-a-shorter-log",
         _C + "raft",
         "return (candidate.accepted, candidate.last) >= self._credentials()",
         "return True",
@@ -193,14 +193,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "19",
-        "a-repeated-request-is-refused",
+        "repeated-vote-request-is-refused",
         _C + "raft",
         "voted_for in (0, src)",
         "voted_for == 0",
     ),
     Mutant(
         "20",
-        "a-higher-ballot-is-ignored-by-the-leader",
+        "higher-ballot-is-ignored-by-the-leader",
         _C + "roles",
         "            self._state.note_ballot(message.ballot)\n"
         "            self._step_down(soon=True)",
@@ -217,42 +217,42 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "23",
-        "loyalty-overrules-a-handover",
+        "leader-stickiness-blocks-a-transfer",
         _C + "raft",
         "(message.force or not self._is_loyal_against(src))",
         "(not self._is_loyal_against(src))",
     ),
     Mutant(
         "24",
-        "voters-are-not-loyal",
+        "no-leader-stickiness",
         _C + "roles",
         "and state.now - follower.last_contact < state.election_timeout.limit",
         "and state.now - follower.last_contact < 0",
     ),
     Mutant(
         "25",
-        "a-leader-without-a-majority-stays",
+        "leader-without-a-majority-stays",
         _C + "leader",
         "if now - self.last_contact > state.election_timeout.limit * 3 // 2:",
         "if now < 0:",
     ),
     Mutant(
         "27",
-        "a-promise-to-another-ballot-counts",
+        "promise-to-another-ballot-counts",
         _C + "campaign",
         "if promise.ballot != self.ballot or promise.pre != self.is_pre or not promise.ok:",
         "if not promise.ok:",
     ),
     Mutant(
         "28",
-        "a-candidate-asks-before-its-own-promise-is-durable",
+        "candidate-requests-votes-before-fsync",
         _C + "roles",
         "                journal.hold(nid, message)",
         "                state.send(nid, message)",
     ),
     Mutant(
         "28",
-        "a-candidate-counts-itself-before-the-fsync",
+        "candidate-counts-itself-before-the-fsync",
         _C + "roles",
         "own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0",
         "own = 1",
@@ -288,14 +288,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "29",
-        "paxos-adopts-its-own-log-whatever-it-hears",
+        "paxos-always-adopts-its-own-log",
         _C + "paxos",
         "if not promise.withheld and (promise.accepted, promise.last) > best:",
         "if False and (promise.accepted, promise.last) > best:",
     ),
     Mutant(
         "29",
-        "paxos-waits-for-a-candidate-that-it-cannot-help",
+        "paxos-withheld-promise-delays-election",
         _C + "paxos",
         "if not promise.withheld:",
         "if True:",
@@ -303,14 +303,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "30",
-        "a-leader-with-a-stalled-disk-stays",
+        "leader-with-a-stalled-disk-stays",
         _C + "leader",
         "if stalled > 2 * election and",
         "if stalled > 2000 * election and",
     ),
     Mutant(
         "30",
-        "a-slow-leader-resigns-although-no-disk-is-faster",
+        "slow-leader-resigns-although-no-disk-is-faster",
         _C + "leader",
         "if stalled > 2 * election and",
         "if stalled > 5 * election // 2:\n            return False\n        if False and",
@@ -318,7 +318,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "30",
-        "a-pre-vote-interrupts-a-slow-election",
+        "pre-vote-interrupts-a-slow-election",
         _C + "replicated",
         " and not (message.pre and self._awaits_disks):",
         ":",
@@ -326,7 +326,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "23",
-        "a-slow-successor-deposes-the-leader-before-it-asks-for-votes",
+        "slow-successor-deposes-the-leader-early",
         _C + "replicated",
         " or not self._is_storing_own_vote:",
         " or True:",
@@ -342,7 +342,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "30",
-        "a-follower-that-writes-its-promise-counts-as-lost",
+        "follower-storing-its-promise-counts-as-lost",
         _C + "leader",
         "if ack.round or ack.promising:",
         "if ack.round:",
@@ -350,7 +350,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "31",
-        "a-paused-node-stands-at-once",
+        "paused-node-campaigns-immediately",
         _C + "roles",
         "                self._election_at = max(self._election_at, now + wait)",
         "                pass",
@@ -358,42 +358,42 @@ MUTANTS: tuple[Mutant, ...] = (
     # Reads
     Mutant(
         "33",
-        "a-read-below-the-barrier",
+        "read-below-the-barrier",
         _C + "reads",
         "if not waiting or waiting[0][0] > self.confirmed or commit < barrier:",
         "if not waiting or waiting[0][0] > self.confirmed:",
     ),
     Mutant(
         "34",
-        "a-read-is-confirmed-by-the-round-under-way",
+        "earlier-round-confirms-a-read",
         _C + "reads",
         "self._waiting.append((self.newest + 1, requester, request_id, index))",
         "self._waiting.append((self.newest, requester, request_id, index))",
     ),
     Mutant(
         "34",
-        "a-read-is-confirmed-by-one-answer",
+        "one-ack-confirms-a-read",
         _C + "leader",
         "round_ = reached(acked, state.quorum)",
         "round_ = reached(acked, 1)",
     ),
     Mutant(
         "36",
-        "a-read-without-a-leader-is-forgotten",
+        "read-without-a-leader-is-forgotten",
         _C + "follower",
         "        else:\n            state.reads_failed.append(request_id)\n",
         "",
     ),
     Mutant(
         "37",
-        "a-sealed-leader-lets-reads-wait",
+        "sealed-leader-lets-reads-wait",
         _C + "leader",
         "if state.sealed or len(self._rounds) >= state.settings.reads_max:",
         "if len(self._rounds) >= state.settings.reads_max:",
     ),
     Mutant(
         "37",
-        "a-sealed-leader-serves-reads",
+        "sealed-leader-serves-reads",
         _C + "leader",
         "        if state.sealed or len(self._rounds) >= state.settings.reads_max:\n"
         "            self._respond(requester, request_id, ok=False)\n"
@@ -416,14 +416,14 @@ MUTANTS: tuple[Mutant, ...] = (
     # Disks
     Mutant(
         "33",
-        "a-read-at-the-commit-index-of-a-new-leader",
+        "read-at-the-commit-index-of-a-new-leader",
         _C + "reads",
         "confirmed.append((requester, request_id, max(index, barrier)))",
         "confirmed.append((requester, request_id, index))",
     ),
     Mutant(
         "34",
-        "questions-are-numbered-from-zero",
+        "read-request-numbers-restart-at-zero",
         _C + "follower",
         "self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))",
         "self.pending_reads = FollowerReads(0)",
@@ -431,14 +431,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "37",
-        "a-leader-answers-reads-without-a-round",
+        "leader-serves-reads-without-a-round",
         _C + "leader",
         "            self._rounds.read(requester, request_id, state.commit)",
         "            self._respond(requester, request_id, ok=True, index=state.commit)",
     ),
     Mutant(
         "38",
-        "an-echo-of-another-life-tells-the-time",
+        "timestamp-from-before-a-restart-is-used",
         _C + "member_state",
         "return timestamp if self._started <= timestamp <= self.now else 0",
         "return timestamp",
@@ -446,42 +446,42 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "50",
-        "one-answer-tells-what-was-forgotten",
+        "recovery-ends-after-one-response",
         _C + "repair",
         "if len(self._responses) < len(self._state.peers):",
         "if not self._responses:",
     ),
     Mutant(
         "G1",
-        "an-ack-before-its-promise-is-durable",
+        "ack-before-its-promise-is-durable",
         _C + "follower",
         "is_promising = not journal.hard_state_is_durable",
         "is_promising = False",
     ),
     Mutant(
         "47",
-        "a-suspect-disk-votes",
+        "suspect-disk-votes",
         _C + "replicated",
         "if not state.journal.suspect and",
         "if True and",
     ),
     Mutant(
         "47",
-        "a-suspect-disk-acknowledges",
+        "suspect-disk-acknowledges",
         _C + "follower",
         "is_voter = not journal.suspect",
         "is_voter = True",
     ),
     Mutant(
         "50",
-        "a-log-shorter-than-its-commit-is-believed",
+        "log-shorter-than-its-commit-is-trusted",
         _C + "member_state",
         "            self.journal.distrust()\n",
         "            pass\n",
     ),
     Mutant(
         "52",
-        "a-rotten-entry-is-acknowledged",
+        "corrupt-entry-is-acknowledged",
         _C + "member_state",
         "durable = min(self.journal.durable, self.log.first_fault - 1)",
         "durable = self.journal.durable",
@@ -489,21 +489,21 @@ MUTANTS: tuple[Mutant, ...] = (
     # Clients
     Mutant(
         "58",
-        "a-deposed-leader-calls-its-proposals-lost",
+        "deposed-leader-reports-proposals-as-lost",
         _C + "pending_proposals",
         '[Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]',
         '[Done(request_id, "lost", 0, leader) for _, _, request_id in self._orphans]',
     ),
     Mutant(
         "59",
-        "a-refusal-moves-the-match-back",
+        "refusal-lowers-the-match-index",
         _C + "leader",
         "peer.match = max(peer.match, ack.match)",
         "peer.match = ack.match",
     ),
     Mutant(
         "57",
-        "a-write-that-comes-again-is-done-again",
+        "retried-write-is-applied-twice",
         "waypost._server.catalog.deduplication",
         "if seq in seqs:",
         "if seq < 0:",
@@ -512,14 +512,14 @@ MUTANTS: tuple[Mutant, ...] = (
     # Timeouts
     Mutant(
         "31",
-        "a-leader-that-ended-is-waited-for",
+        "ended-leader-is-awaited",
         _C + "roles",
         "if self._leader is not None or follower.leader != nid:",
         "if True:",
     ),
     Mutant(
         "31",
-        "no-silence-is-remembered",
+        "pauses-do-not-extend-the-timeout",
         _C + "election_timeout",
         "PAUSE_FACTOR * worst",
         "0",
@@ -527,21 +527,21 @@ MUTANTS: tuple[Mutant, ...] = (
     # The core interface, and the handover between epochs
     Mutant(
         "G8",
-        "a-leader-takes-whatever-comes",
+        "uncommitted-bytes-are-unlimited",
         _C + "replicated",
         "and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max",
         "and proposals.uncommitted_bytes + size < 0",
     ),
     Mutant(
         "G9",
-        "what-follows-a-seal-is-handed-out",
+        "core-delivers-entries-after-the-seal",
         _C + "member_state",
         "return min(self.commit, log.seal or FOREVER, log.first_fault - 1)",
         "return min(self.commit, log.first_fault - 1)",
     ),
     Mutant(
         "G9",
-        "a-snapshot-over-a-damaged-seal-reopens-the-epoch",
+        "snapshot-over-a-damaged-seal-reopens-the-epoch",
         _C + "log",
         "self.seal = snap.index",
         "pass",
@@ -556,7 +556,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E7",
-        "an-epoch-starts-on-a-log-that-is-long-enough",
+        "epoch-starts-without-checking-the-seal",
         _E + "learner_log",
         "return self.entries[last - self.snap.index - 1].ballot == epoch.seal_ballot",
         "return True",
@@ -564,7 +564,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E7",
-        "an-epoch-starts-without-its-tail",
+        "epoch-starts-without-its-tail",
         _E + "learner_log",
         "        if last > self.last or any(index <= last for index in self._faulty):\n"
         "            return False\n",
@@ -573,7 +573,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E8",
-        "an-epochs-messages-leave-before-its-start-is-durable",
+        "epoch-sends-before-its-start-is-durable",
         _E + "handover",
         "        self._outbox.close_gate()\n",
         "",
@@ -581,7 +581,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E9",
-        "a-first-leader-leads-again-after-a-restart",
+        "first-leader-leads-again-after-a-restart",
         _E + "handover",
         "self._run_core(epoch, boot, may_lead_first=False)",
         "self._run_core(epoch, boot, may_lead_first=True)",
@@ -599,7 +599,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E11",
-        "nobody-tells-of-the-new-epoch",
+        "new-epoch-is-not-announced",
         _E + "member",
         "                self._announcement.start(self._now)\n",
         "                pass\n",
@@ -607,7 +607,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E12",
-        "an-epoch-is-released-before-anything-of-it-is-committed",
+        "epoch-is-released-before-its-first-commit",
         _E + "handover",
         "if self.handed >= epoch.first or epoch.first == 1:",
         "if True:",
@@ -615,7 +615,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E2",
-        "an-epoch-forgets-those-before-it",
+        "epoch-forgets-earlier-members",
         _C + "epoch",
         "        epoch.members,\n        proposed.settings,\n",
         "        {},\n        proposed.settings,\n",
@@ -623,7 +623,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E6",
-        "messages-of-another-epoch-are-taken",
+        "messages-of-another-epoch-are-accepted",
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if src not in state.peers:",
@@ -631,7 +631,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "E10",
-        "whoever-is-no-member-is-counted",
+        "non-member-is-counted",
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if message.ballot.epoch != state.epoch:",
@@ -639,7 +639,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "L1",
-        "an-attachment-is-compared-with-the-revision",
+        "attachment-is-compared-with-the-revision",
         "waypost._server.registry.sessions.liveness",
         "        self.sessions.reconcile_changed(",
         "        self.sessions._unchecked = [\n"
@@ -653,7 +653,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # The driver, and writes forwarded by followers
     Mutant(
         "D5",
-        "entries-overtake-a-state-that-is-being-loaded",
+        "entries-overtake-a-loading-snapshot",
         "waypost._consensus.driver",
         "if step.restore is not None or self._loading is not None:",
         "if step.restore is not None:",
@@ -661,7 +661,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "D5",
-        "answers-are-given-before-the-entry-is-applied",
+        "reads-complete-before-entries-are-applied",
         "waypost._consensus.driver",
         "        if step.entries:\n            try:\n",
         "        for request_id, _ in step.reads:\n"
@@ -671,7 +671,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "35",
-        "a-snapshot-makes-fresh-before-its-state-is-loaded",
+        "snapshot-is-fresh-before-it-is-loaded",
         _C + "member_state",
         "        self.applied = snap.index\n",
         "        self.applied = snap.index\n        self.freshness.applied(snap.index)\n",
@@ -679,7 +679,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "G4",
-        "an-answer-to-an-earlier-process-is-taken",
+        "response-to-an-earlier-process-is-accepted",
         "waypost._server.registry.writes.forwarding",
         "self._last_request_id = clock()",
         "self._last_request_id = 0",
@@ -687,7 +687,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "58",
-        "what-a-lost-leader-was-sent-is-forgotten",
+        "writes-sent-to-a-lost-leader-are-forgotten",
         "waypost._server.registry.writes.forwarding",
         "del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n",
         "del self._sent[request_id]\n\n",
@@ -695,7 +695,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "D3",
-        "an-fsync-that-was-not-made-is-reported",
+        "wal-skips-fsync",
         "waypost._consensus.storage.wal",
         "            if sync:\n                segments.sync()\n",
         "            if sync and False:\n                segments.sync()\n",
@@ -704,7 +704,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Security
     Mutant(
         "S1",
-        "the-secret-speaks-for-any-member",
+        "secret-authenticates-as-any-member",
         "waypost._server.catalog.tables.trust",
         'if self.key_of(nid, members) not in (b"", key):',
         "if False:",
@@ -712,7 +712,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "S2",
-        "an-invite-is-never-spent",
+        "invite-is-reusable",
         "waypost._server.catalog.tables.trust",
         'elif invite.node_key not in (b"", command.node_key):',
         "elif False:",
@@ -728,7 +728,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "S4",
-        "numbers-of-writes-belong-to-nobody",
+        "origins-are-shared-between-identities",
         "waypost._server.registry.auth.principals",
         '"{acts_for.name}/{client}',
         '"{client}',
@@ -736,7 +736,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "S5",
-        "a-session-is-his-who-knows-its-id",
+        "session-owner-is-not-checked",
         "waypost._server.catalog.permissions",
         'is_own = session.startswith(session_of(identity.name, ""))',
         "is_own = True",
@@ -745,7 +745,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Restarts
     Mutant(
         "D7",
-        "the-applied-index-is-not-stored",
+        "applied-index-is-not-stored",
         "waypost._consensus.driver",
         "self._environment.note_applied(self.applied)",
         "pass",
@@ -753,7 +753,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "50",
-        "a-restored-follower-does-not-notice-its-loss",
+        "restored-follower-does-not-notice-its-loss",
         _C + "roles",
         "<= message.acked and not self._is_damaged:",
         "< 0:",
@@ -761,7 +761,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "L2",
-        "providers-that-fall-silent-together-are-evicted",
+        "silent-providers-are-evicted-together",
         "waypost._server.registry.sessions.leases",
         "if self._pause.keeps(held.id, interval_ns=held.interval_ns):",
         "if False:",
@@ -778,7 +778,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Watches
     Mutant(
         "W1",
-        "a-watch-that-is-ahead-gets-changes-again",
+        "watch-repeats-changes",
         "waypost._server.registry.reads.watches",
         "if watcher.sent < first:",
         "if True:",
@@ -786,7 +786,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "W2",
-        "a-slow-watch-skips-changes",
+        "slow-watch-skips-changes",
         "waypost._server.registry.reads.watches",
         "if watcher.is_lagging or watcher.reader.is_slow:\n            watcher.is_lagging = True",
         "if watcher.is_lagging or watcher.reader.is_slow:\n            pass",
@@ -794,7 +794,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "W3",
-        "a-watch-catches-up-out-of-order",
+        "watch-catches-up-out-of-order",
         "waypost._server.registry.reads.watches",
         "latest.pop(key, None)",
         "pass",

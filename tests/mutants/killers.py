@@ -94,13 +94,13 @@ def main(name: str, killer: str, seconds: float) -> str:
     assert mutants or name == "none", f"There is no mutant named {name}."
     for mutant in mutants:
         install(mutant)
-    found = _request(killer, time.monotonic() + seconds)
+    failure = _run_killer(killer, time.monotonic() + seconds)
     for mutant in mutants:
         check_in_use(mutant)
-    return found
+    return failure
 
 
-def _request(killer: str, until: float) -> str:
+def _run_killer(killer: str, until: float) -> str:
     if killer == "scripts":
         return scripts()
     if killer.startswith("tests/"):
@@ -109,6 +109,6 @@ def _request(killer: str, until: float) -> str:
 
 
 if __name__ == "__main__":
-    found = main(sys.argv[1], sys.argv[2], float(sys.argv[3]))
-    print(f"\n{found}")
-    sys.exit(1 if found else 0)
+    failure = main(sys.argv[1], sys.argv[2], float(sys.argv[3]))
+    print(f"\n{failure}")
+    sys.exit(1 if failure else 0)

@@ -12,11 +12,11 @@ from collections.abc import Callable
 import pytest
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.scribe import (
+from tests.unit.consensus.storage.fake_core import (
     CLUSTER,
     EPOCH,
     NODE,
-    Scribe,
+    FakeCore,
     frames,
     opened,
     payload,
@@ -30,36 +30,36 @@ SEGMENT_BYTES = 4096
 
 
 class Node:
-    """A log and its snapshots, and what it has acknowledged so far."""
+    """A log with its snapshots, which checks each recovery against the acknowledged writes."""
 
-    def __init__(self, disk: SimDisk, scribe: Scribe) -> None:
+    def __init__(self, disk: SimDisk, fake: FakeCore) -> None:
         self.disk = disk
-        self.scribe = scribe
-        self.acknowledged = 0  # writes that are durable, as far as anyone was told
-        self.boundaries = [0]  # counts of writes at which a batch ends
-        self.snapshots = 0  # index of the newest snapshot that was finished
+        self.fake = fake
+        self.acknowledged = 0  # The number of writes reported as durable.
+        self.boundaries = [0]  # The write counts at which a batch ends.
+        self.snapshots = 0  # The index of the newest finished snapshot.
         self.wal: Wal
         self.store: SnapshotStore
 
     def start(self) -> None:
         self.store = SnapshotStore(self.disk, cluster=CLUSTER, node=NODE)
-        found = self.store.newest()
-        snap = None if found is None else found.snap
+        snapshot = self.store.newest()
+        snap = None if snapshot is None else snapshot.snap
         self.wal, boot = opened(self.disk, *([snap] if snap else []), segment_bytes=SEGMENT_BYTES)
-        covered = () if found is None else tuple(found.chunks)
+        covered = () if snapshot is None else tuple(snapshot.chunks)
         assert snap is None or snap.index >= self.snapshots
         assert snap is None or len(covered) == snap.index
 
         state = covered + frames(boot)
         candidates = [k for k in self.boundaries if k >= self.acknowledged]
-        states = self.scribe.states
+        states = self.fake.states
         matching = [
             k
             for k in candidates
             if states[k].frames == state
             and (states[k].epoch, states[k].left) == (boot.epoch, boot.left)
         ]
-        assert matching, f"{len(state)} entries are no state after {candidates} writes"
+        assert matching, f"{len(state)} recovered entries match no state after {candidates} writes"
         assert any(
             states[k].hard.promised == boot.hard.promised
             and boot.hard.commit == max(states[k].hard.commit, boot.snap.index)
@@ -67,12 +67,12 @@ class Node:
         )
         assert not boot.suspect
         retained = max(matching)
-        self.scribe.log = list(states[retained].entries)
-        self.scribe.hard = boot.hard
-        self.scribe.epoch, self.scribe.left = boot.epoch, boot.left
-        self.scribe.seq = 0
-        self.scribe.round += 1
-        self.scribe.states = [states[retained]]
+        self.fake.log = list(states[retained].entries)
+        self.fake.hard = boot.hard
+        self.fake.epoch, self.fake.left = boot.epoch, boot.left
+        self.fake.seq = 0
+        self.fake.round += 1
+        self.fake.states = [states[retained]]
         self.acknowledged, self.boundaries = 0, [0]
 
     def write(self, *writes: Write) -> None:
@@ -80,9 +80,9 @@ class Node:
         self.acknowledged = max(self.acknowledged, self.wal.write(writes))
 
     def snapshot(self, index: int) -> None:
-        snap, mark = self.scribe.snapshot(index)
+        snap, mark = self.fake.snapshot(index)
         writer = self.store.begin(snap, EPOCH)
-        for frame in self.scribe.states[-1].frames[:index]:
+        for frame in self.fake.states[-1].frames[:index]:
             writer.add(frame)
         writer.finish()
         self.snapshots = index
@@ -90,44 +90,50 @@ class Node:
         self.wal.drop_below(self.store.floor)
 
     def run(self) -> None:
-        scribe = self.scribe
+        fake = self.fake
         number = iter(range(1000))
 
-        def some(size: int = 500) -> bytes:
+        def next_payload(size: int = 500) -> bytes:
             return payload(size, next(number))
 
-        self.write(scribe.append(some(), hard=True))
-        self.write(scribe.append(some(900)), scribe.append(some(), some()), scribe.append(some(80)))
+        self.write(fake.append(next_payload(), hard=True))
+        self.write(
+            fake.append(next_payload(900)),
+            fake.append(next_payload(), next_payload()),
+            fake.append(next_payload(80)),
+        )
         self.wal.mark()
-        self.write(scribe.append(some(), sync=False))
-        self.write(scribe.commit(len(scribe.log) - 2))
-        self.write(scribe.replace(len(scribe.log), some(), some(700)))
-        self.snapshot(len(scribe.log) - 2)
+        self.write(fake.append(next_payload(), sync=False))
+        self.write(fake.commit(len(fake.log) - 2))
+        self.write(fake.replace(len(fake.log), next_payload(), next_payload(700)))
+        self.snapshot(len(fake.log) - 2)
         self.wal.prepare()
-        self.write(scribe.append(some(1200)))
-        self.write(scribe.append(some(1200), sync=False), scribe.append(some(20), sync=False))
-        self.write(scribe.append(some(1300)))
+        self.write(fake.append(next_payload(1200)))
+        self.write(
+            fake.append(next_payload(1200), sync=False), fake.append(next_payload(20), sync=False)
+        )
+        self.write(fake.append(next_payload(1300)))
         self.wal.mark()
-        self.write(scribe.leave(2))
-        self.snapshot(len(scribe.log) - 1)
-        self.write(scribe.replace(len(scribe.log), some()))
-        self.write(scribe.append(some(3000)))
-        self.write(scribe.start(3))
-        self.write(scribe.append(some(2500)), scribe.leave(4))
-        self.snapshot(len(scribe.log))
-        self.write(scribe.append(some(5000)))
-        self.write(scribe.append(some(10)))
+        self.write(fake.leave(2))
+        self.snapshot(len(fake.log) - 1)
+        self.write(fake.replace(len(fake.log), next_payload()))
+        self.write(fake.append(next_payload(3000)))
+        self.write(fake.start(3))
+        self.write(fake.append(next_payload(2500)), fake.leave(4))
+        self.snapshot(len(fake.log))
+        self.write(fake.append(next_payload(5000)))
+        self.write(fake.append(next_payload(10)))
         self.wal.mark()
 
 
-def calls_of_a_run() -> int:
-    node = Node(SimDisk(), Scribe())
+def count_disk_calls() -> int:
+    node = Node(SimDisk(), FakeCore())
     node.start()
     node.run()
     return node.disk.calls
 
 
-CALLS = calls_of_a_run()
+CALLS = count_disk_calls()
 Choose = Callable[[int], int]
 
 
@@ -136,14 +142,14 @@ def lose_all(n: int) -> int:
 
 
 def keep_all(n: int) -> int:
-    """Names: the new ones; sectors: kept."""
+    """Keep all unsynced names and sectors."""
     return 1 if n == 2 else 0
 
 
-def crash_everywhere(choose_for: Callable[[int], Choose], *, calls: range) -> None:
+def crash_at_each_call(choose_for: Callable[[int], Choose], *, calls: range) -> None:
     for count in calls:
         disk = SimDisk()
-        node = Node(disk, Scribe())
+        node = Node(disk, FakeCore())
         disk.cut_after(count)
         with pytest.raises(PowerLost):
             node.start()
@@ -151,34 +157,34 @@ def crash_everywhere(choose_for: Callable[[int], Choose], *, calls: range) -> No
         disk.crash(choose_for(count))
 
         node.start()
-        node.write(node.scribe.append(b"still here"))
+        node.write(node.fake.append(b"still here"))
         disk.crash(lose_all)
         node.start()
 
 
-def test_a_run_touches_everything() -> None:
+def test_workload_makes_many_disk_calls() -> None:
     assert CALLS > 100
 
 
-def test_the_power_goes_at_every_call_and_everything_unsynced_is_lost() -> None:
-    crash_everywhere(lambda count: lose_all, calls=range(CALLS))
+def test_power_loss_that_drops_all_unsynced_data() -> None:
+    crash_at_each_call(lambda count: lose_all, calls=range(CALLS))
 
 
-def test_the_power_goes_at_every_call_and_everything_unsynced_is_kept() -> None:
-    crash_everywhere(lambda count: keep_all, calls=range(CALLS))
+def test_power_loss_that_keeps_all_unsynced_data() -> None:
+    crash_at_each_call(lambda count: keep_all, calls=range(CALLS))
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_the_power_goes_at_every_call_and_chance_decides(seed: int) -> None:
-    crash_everywhere(
+def test_power_loss_with_random_damage(seed: int) -> None:
+    crash_at_each_call(
         lambda count: random.Random(seed * 10_000 + count).randrange, calls=range(CALLS)
     )
 
 
 @pytest.mark.prove
 @pytest.mark.parametrize("seed", range(100, 160))
-def test_the_power_goes_at_every_call_and_chance_decides_at_length(seed: int) -> None:
-    crash_everywhere(
+def test_power_loss_with_random_damage_for_many_seeds(seed: int) -> None:
+    crash_at_each_call(
         lambda count: random.Random(seed * 10_000 + count).randrange, calls=range(CALLS)
     )
 
@@ -186,13 +192,13 @@ def test_the_power_goes_at_every_call_and_chance_decides_at_length(seed: int) ->
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.prove) for seed in range(1, 10))]
 )
-def test_the_power_goes_again_at_every_call_of_a_recovery(seed: int) -> None:
+def test_second_power_loss_during_recovery(seed: int) -> None:
     rng = random.Random(seed)
     for first in range(30, CALLS, 17 if seed else 41):
         second = 0
         while True:
             disk = SimDisk()
-            node = Node(disk, Scribe())
+            node = Node(disk, FakeCore())
             disk.cut_after(first)
             with pytest.raises(PowerLost):
                 node.start()
@@ -211,10 +217,10 @@ def test_the_power_goes_again_at_every_call_of_a_recovery(seed: int) -> None:
 
 
 @pytest.mark.parametrize("operation", ["write", "sync", "rename", "sync_names", "unlink", "create"])
-def test_the_process_dies_at_every_failing_call_and_then_the_power_goes(operation: str) -> None:
+def test_power_loss_after_a_failed_disk_call(operation: str) -> None:
     for nth in range(1, 500):
         disk = SimDisk()
-        node = Node(disk, Scribe())
+        node = Node(disk, FakeCore())
         node.start()
         disk.fail(operation, nth=nth)
         try:

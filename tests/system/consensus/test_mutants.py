@@ -11,24 +11,24 @@ SOURCES = ROOT / "src"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_has_one_place_and_is_still_python(mutant: Mutant) -> None:
+def test_mutant_applies_once_and_compiles(mutant: Mutant) -> None:
     path = (SOURCES / mutant.module.replace(".", "/")).with_suffix(".py")
 
     compile(mutated(path.read_text(), mutant), str(path), "exec")
 
 
-def test_no_two_mutants_have_one_name() -> None:
+def test_mutant_names_are_unique() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) > 50
 
 
-def test_a_named_test_runs_the_changed_code() -> None:
-    output = run("a-match-goes-back", "tests/unit/consensus/core/test_progress.py")
+def test_test_killer_runs_the_mutated_code() -> None:
+    output = run("match-index-decreases", "tests/unit/consensus/core/test_progress.py")
 
     assert output == "tests: tests/unit/consensus/core/test_progress.py"
 
 
-def test_a_killer_that_never_imports_what_was_changed_proves_nothing() -> None:
+def test_killer_that_skips_the_mutated_module_is_rejected() -> None:
     with pytest.raises(
-        LookupError, match=r"did not import .* with mutant a-match-goes-back applied"
+        LookupError, match=r"did not import .* with mutant match-index-decreases applied"
     ):
-        run("a-match-goes-back", "tests/unit/consensus/core/test_quorum.py")
+        run("match-index-decreases", "tests/unit/consensus/core/test_quorum.py")

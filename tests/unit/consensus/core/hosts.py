@@ -12,12 +12,10 @@ from collections.abc import Callable
 import msgspec
 
 from waypost._consensus.core.contract import (
-    KIND_SEAL,
     NO_BALLOT,
     NO_SNAPSHOT,
     Boot,
     Core,
-    Done,
     Entry,
     HardState,
     Message,
@@ -38,7 +36,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(CoreMessage
 
 
 def over_the_wire(message: Message) -> Message:
-    """What the other side reads."""
+    """Return the message as its receiver would decode it."""
     return _decoder.decode(_encoder.encode(message))
 
 
@@ -50,7 +48,7 @@ class Disk:
         self.snap = NO_SNAPSHOT
         self.first = 1
         self.entries: list[Entry] = []
-        self.rotten: set[int] = set()
+        self.corrupt: set[int] = set()
 
     @property
     def last(self) -> int:
@@ -64,17 +62,17 @@ class Disk:
         return self.entries[index - self.first].ballot if index <= self.last else None
 
     def holds(self, index: int) -> bool:
-        """Whether a log that reaches ``index`` is here, in a snapshot or in entries."""
+        """Return True if the snapshot or the entries reach ``index``."""
         return index <= self.snap.index or index <= self.last
 
     def write(self, write: Write) -> None:
         if write.truncate is not None:
             assert self.first <= write.truncate <= self.last + 1, (write.truncate, self.last)
             del self.entries[write.truncate - self.first :]
-            self.rotten = {index for index in self.rotten if index < write.truncate}
+            self.corrupt = {index for index in self.corrupt if index < write.truncate}
         for entry in write.entries:
             assert entry.index == self.last + 1, (entry.index, self.last)
-            if self.entries and self.last not in self.rotten and entry.frame:
+            if self.entries and self.last not in self.corrupt and entry.frame:
                 assert entry.prev == self.entries[-1].chain
             self.entries.append(entry)
         if write.snap is not None:
@@ -82,7 +80,7 @@ class Disk:
             if write.snap.index > self.last:
                 self.first = write.snap.index + 1
                 self.entries = []
-                self.rotten = set()
+                self.corrupt = set()
         if write.hard is not None:
             assert write.hard.promised >= self.hard.promised
             assert write.hard.accepted >= self.hard.accepted
@@ -90,15 +88,15 @@ class Disk:
 
     def boot(self, epoch: Epoch) -> Boot:
         entries = [
-            _rotten(entry) if entry.index in self.rotten else entry
+            _corrupted(entry) if entry.index in self.corrupt else entry
             for entry in self.entries[self.snap.index + 1 - self.first :]
         ]
-        faulty = tuple(sorted(index for index in self.rotten if index > self.snap.index))
+        faulty = tuple(sorted(index for index in self.corrupt if index > self.snap.index))
         return Boot(self.hard, self.snap, tuple(entries), faulty, epoch)
 
 
-def _rotten(entry: Entry) -> Entry:
-    """What recovery finds of an entry; of every third one, not even the header."""
+def _corrupted(entry: Entry) -> Entry:
+    """Return a corrupt entry as recovery reports it. Every third entry also loses its header."""
     if entry.index % 3 == 0:
         return Entry(entry.index, NO_BALLOT, 0, b"")
     frame = entry.frame[:48] + bytes(len(entry.frame) - 48)
@@ -106,7 +104,7 @@ def _rotten(entry: Entry) -> Entry:
 
 
 class Host:
-    """One node: a core, its disk, and its state machine, which is a checksum of what it applied."""
+    """A core with its disk and a state machine, which is a checksum of the applied entries."""
 
     def __init__(
         self,
@@ -124,7 +122,7 @@ class Host:
         self.random = random
         self.disk = Disk(hard)
         self.core: Core | None = None
-        self.flying: list[Write] = []
+        self.pending_writes: list[Write] = []
         self.snapshots: dict[int, int] = {0: 0}  # index: state
         self.applied = 0
         self.state = 0
@@ -132,7 +130,7 @@ class Host:
         self.seq = 0
 
     def boot(self, now: int, *, may_lead_first: bool = False) -> None:
-        """Start, with what is on disk."""
+        """Start a core from the state on disk."""
         assert self.core is None
         boot = self.disk.boot(self.epoch)
         self.core = ENGINES[self.engine](
@@ -150,40 +148,40 @@ class Host:
         self.seq = 0
 
     def crash(self, retained: int) -> None:
-        """Stop; of the writes under way, the first ``kept`` reached the disk."""
-        for write in self.flying[:retained]:
+        """Stop the core. Only the first ``retained`` pending writes reach the disk."""
+        for write in self.pending_writes[:retained]:
             self.disk.write(write)
-        self.flying = []
+        self.pending_writes = []
         self.core = None
 
     def persist(self, now: int, count: int) -> None:
-        """The first ``count`` writes under way became durable."""
+        """Make the first ``count`` pending writes durable."""
         assert self.core is not None
-        done, self.flying = self.flying[:count], self.flying[count:]
+        done, self.pending_writes = self.pending_writes[:count], self.pending_writes[count:]
         for write in done:
             self.disk.write(write)
         self.core.persisted(now, done[-1].seq)
 
     def tick(self, now: int) -> None:
-        """Time has passed; nothing is due any more after that."""
+        """Tick the core, and check that its next deadline is in the future."""
         assert self.core is not None
         self.core.tick(now)
         assert self.core.deadline > now, f"{self.core.status}: still due"
 
     def drain(self, now: int) -> list[Ready]:
-        """Do what the core asks for, until it asks for nothing."""
+        """Process the core's outputs until there are none, and return them."""
         core = self.core
         assert core is not None
-        found: list[Ready] = []
+        outputs: list[Ready] = []
         while (ready := core.ready()) is not None:
-            assert len(found) < 50, "a core that never rests"
-            found.append(ready)
+            assert len(outputs) < 50, "the core produces output endlessly"
+            outputs.append(ready)
             for _, message in ready.send:
-                self._check_gate(message)
+                self._check_durability(message)
             if ready.write is not None:
                 self.seq += 1
-                assert ready.write.seq == self.seq, "writes are numbered without gaps"
-                self.flying.append(ready.write)
+                assert ready.write.seq == self.seq, "the write numbers have a gap"
+                self.pending_writes.append(ready.write)
             if ready.restore is not None:
                 self._restore(ready.restore)
             assert ready.commit >= self.commit, "the commit index went back"
@@ -194,10 +192,10 @@ class Host:
         assert status.commit <= status.last
         assert self.applied <= status.commit
         assert status.durable <= status.last
-        return found
+        return outputs
 
     def _restore(self, snap: SnapshotMeta) -> None:
-        assert snap.index > self.applied, "a snapshot of what is applied already"
+        assert snap.index > self.applied, "the snapshot is not newer than the applied state"
         self.applied = snap.index
         self.state = self.snapshots[snap.index]
 
@@ -212,10 +210,10 @@ class Host:
                 self.on_applied(entry)
 
     def on_applied(self, entry: Entry) -> None:
-        """An entry was applied; somebody may want to know."""
+        """Observe an applied entry. Subclasses override this method."""
 
-    def _check_gate(self, message: Message) -> None:
-        """G1: what it asserts is on this disk."""
+    def _check_durability(self, message: Message) -> None:
+        """Check that the state that a message reports is durable (guarantee G1)."""
         hard = self.disk.hard
         match message:
             case Ack(promising=True):
@@ -228,9 +226,11 @@ class Host:
                     assert hard.promised >= ballot, message
                     assert message.match == 0 or hard.accepted >= ballot, message
                 assert self.disk.holds(message.match), message
-                snapped = self.disk.snap.index
-                rotten = [each for each in self.disk.rotten if snapped < each <= message.match]
-                assert not rotten, (message, rotten)
+                snapshot_index = self.disk.snap.index
+                corrupt = [
+                    each for each in self.disk.corrupt if snapshot_index < each <= message.match
+                ]
+                assert not corrupt, (message, corrupt)
             case Prepare(pre=False):
                 assert hard.promised >= message.ballot, message
             case Promise(pre=False, ok=True):
@@ -239,7 +239,10 @@ class Host:
                 pass
 
     def snapshot(self) -> SnapshotMeta | None:
-        """Take a snapshot of what is applied and durable, and compact the log."""
+        """Snapshot the applied state and compact the log.
+
+        Return None if that is not possible yet.
+        """
         core = self.core
         assert core is not None
         if self.applied > core.status.durable or self.applied <= self.disk.snap.index:
@@ -248,19 +251,3 @@ class Host:
         self.snapshots[snap.index] = self.state
         core.compact(snap)
         return snap
-
-
-def describe_done(done: Done) -> str:
-    """One answer, in a line."""
-    where = f" at {done.index}" if done.index else ""
-    return f"{done.request_id} {done.what}{where}" + (f" hint {done.hint}" if done.hint else "")
-
-
-__all__ = [
-    "ENGINES",
-    "KIND_SEAL",
-    "Disk",
-    "Host",
-    "describe_done",
-    "over_the_wire",
-]

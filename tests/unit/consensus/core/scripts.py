@@ -13,20 +13,21 @@ Messages and writes stay pending until a command delivers or persists them.
     deliver [A>B|>B|A>] [Kind] [count=N] [keep]     Deliver in order. ``keep`` retains a duplicate.
     drop    [A>B|>B|A>] [Kind] [count=N]            Discard messages.
     hold    [A>B|>B|A>] [Kind] [count=N]            Delay messages until ``release``.
-    cut A B ...           Partition these nodes from the others until ``mend``.
+    cut A B ...           Partition these nodes from the others until ``heal``.
     cut A-B ...           Cut only the link between A and B.
     persist ID [count=N]  Make pending writes durable.
     stall ID              From now on, only ``persist`` makes the node's writes durable.
     settle [MS]           Deliver and persist everything for some time, without output.
     propose ID X ...      Propose batches named X. X*N is a batch of N bytes.
-    seal ID X / read ID R / transfer ID TO / gone ID PEER / space ID full|free
+    seal ID X / read ID R / transfer ID TO / ended ID PEER / space ID full|free
     snapshot ID / install A>B / lost A>B      Create, transfer or lose a snapshot.
     crash ID [keep=N]     Crash the node after N of its pending writes have reached the disk.
-    restart ID [rotten=I,J] [forgets=I] [loses=I]
-                          ``rotten`` corrupts entries. ``forgets`` loses the promises and the log
+    restart ID [corrupt=I,J] [forgets=I] [loses=I]
+                          ``corrupt`` damages entries. ``forgets`` loses the promises and the log
                           from index I on. ``loses`` loses that part of the log undetected.
     log ID ... / status [ID ...]
 
+A number in a script's name identifies a known bug, and ``tests.mutants`` uses the same numbers.
 To update the expected output:
 
     python -m tests.unit.consensus.core.scripts --rewrite [file ...]
@@ -72,13 +73,13 @@ EPOCH = 1
 
 
 def ballot(value: Ballot) -> str:
-    """Round and node: the epoch is always the same."""
+    """Format a ballot as round and node. All scripts use the same epoch."""
     return f"{value.round}.{value.node}"
 
 
-def entries(found: Iterable[Entry]) -> str:
-    """Index and ballot of each entry."""
-    return " ".join(f"{each.index}@{ballot(each.ballot)}{_name(each)}" for each in found)
+def entries(log: Iterable[Entry]) -> str:
+    """Format the index, ballot and name of each entry."""
+    return " ".join(f"{each.index}@{ballot(each.ballot)}{_name(each)}" for each in log)
 
 
 def _name(entry: Entry) -> str:
@@ -91,7 +92,7 @@ def _name(entry: Entry) -> str:
 
 
 def describe(message: Message) -> str:
-    """A message in a few words."""
+    """Format a message as one line."""
     match message:
         case Prepare():
             name = "PrePrepare" if message.pre else "Prepare"
@@ -135,7 +136,7 @@ def describe(message: Message) -> str:
 
 
 def describe_write(write: Write) -> str:
-    """What a write holds, in the order in which it is on disk."""
+    """Format the parts of a write, in their order on disk."""
     parts: list[str] = []
     if write.truncate is not None:
         parts.append(f"cut {write.truncate}")
@@ -154,14 +155,14 @@ def describe_write(write: Write) -> str:
 
 
 def describe_status(status: Status) -> str:
-    """Where a core stands."""
+    """Format the role, ballot and log position of a core."""
     leader = f" leader={status.leader}" if status.leader and status.role != "leader" else ""
     sealed = f" sealed={status.sealed}" if status.sealed else ""
     where = f"last={status.last} durable={status.durable} commit={status.commit}"
     return f"{status.role} {ballot(status.ballot)}{leader} {where}{sealed}"
 
 
-class Stage:
+class ScriptedCluster:
     """The cluster of one script."""
 
     def __init__(self, engine: str) -> None:
@@ -174,7 +175,7 @@ class Stage:
         self.groups: list[set[int]] = []
         self.pairs: set[frozenset[int]] = set()
         self.stalled: list[Host] = []
-        self.late: list[tuple[int, int, Message]] = []
+        self.delayed: list[tuple[int, int, Message]] = []
         self.installs: list[tuple[int, int, int]] = []
         self.snaps: dict[int, SnapshotMeta] = {}
         self.names: dict[int, str] = {}
@@ -185,7 +186,7 @@ class Stage:
         }
 
     def run(self, command: str) -> str:
-        """Do one line of commands; what it printed."""
+        """Run one command per line, and return the output."""
         self.lines = []
         for line in command.strip().splitlines():
             operation, *words = line.split()
@@ -200,10 +201,10 @@ class Stage:
         if always or not self.is_quiet:
             self.lines.append(line)
 
-    # Carrying
+    # Processing the cores' outputs
 
     def after(self, host: Host) -> None:
-        """Do what the core asks for, and tell of it."""
+        """Process and log the outputs of a host's core."""
         before = host.commit
         nid = host.nid
         for ready in host.drain(self.now):
@@ -245,18 +246,18 @@ class Stage:
             self.log(f"{nid}: {self.names[request_id]} failed", always=True)
 
     def request_id(self, name: str) -> int:
-        """A token for a name."""
+        """Allocate a request id, which the output shows as ``name``."""
         number = len(self.names) + 1
         self.names[number] = name
         return number
 
     def up(self, words: Iterable[str] = ()) -> list[Host]:
-        """The nodes named, or all, that run."""
+        """Return the running nodes among those named (default: all)."""
         wanted = [int(word) for word in words] or list(self.hosts)
         return [self.hosts[nid] for nid in wanted if self.hosts[nid].core is not None]
 
     def is_cut(self, src: int, dst: int) -> bool:
-        """Whether a message from ``src`` cannot reach ``dst``."""
+        """Return True if a message from ``src`` cannot reach ``dst``."""
         if frozenset((src, dst)) in self.pairs:
             return True
         return any((src in group) != (dst in group) for group in self.groups)
@@ -277,7 +278,7 @@ class Stage:
         promised = Ballot(EPOCH, 1, first) if first else Ballot(EPOCH, 0, 0)
         for nid in peers:
             hard = HardState(promised, Ballot(EPOCH, 0, 0))
-            random = _steady(nid / 10)
+            random = _constant(nid / 10)
             self.hosts[nid] = Host(nid, epoch, self.engine, settings, random, hard)
         self.is_quiet = True
         for host in self.hosts.values():
@@ -326,7 +327,7 @@ class Stage:
         self._take(words, keep=False)
 
     def _take(self, words: list[str], *, keep: bool) -> list[tuple[int, int, Message]]:
-        """The messages that the words name, in order."""
+        """Return the matching messages in order, and remove them unless ``keep`` is set."""
         arrow = next((word for word in words if ">" in word), ">")
         src, _, dst = arrow.partition(">")
         kinds = [word for word in words if word[0].isupper()]
@@ -348,10 +349,10 @@ class Stage:
         return found
 
     def do_hold(self, words: list[str]) -> None:
-        self.late += self._take(words, keep=False)
+        self.delayed += self._take(words, keep=False)
 
     def do_release(self, words: list[str]) -> None:
-        self.net, self.late = self.late + self.net, []
+        self.net, self.delayed = self.delayed + self.net, []
 
     def do_cut(self, words: list[str]) -> None:
         pairs = [word.split("-") for word in words if "-" in word]
@@ -359,15 +360,15 @@ class Stage:
         if not pairs:
             self.groups.append({int(word) for word in words})
 
-    def do_mend(self, words: list[str]) -> None:
+    def do_heal(self, words: list[str]) -> None:
         self.groups.clear()
         self.pairs.clear()
 
     def do_persist(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
         count = next((int(word[6:]) for word in words if word.startswith("count=")), None)
-        assert host.flying, f"node {host.nid} writes nothing"
-        host.persist(self.now, count or len(host.flying))
+        assert host.pending_writes, f"node {host.nid} has no pending write"
+        host.persist(self.now, count or len(host.pending_writes))
         self.after(host)
 
     def do_stall(self, words: list[str]) -> None:
@@ -389,7 +390,7 @@ class Stage:
             if self.net:
                 self.do_deliver([">", "count=1"])
             elif writing := [
-                each for each in self.up() if each.flying and each not in self.stalled
+                each for each in self.up() if each.pending_writes and each not in self.stalled
             ]:
                 for host in writing:
                     self.do_persist([str(host.nid)])
@@ -397,7 +398,7 @@ class Stage:
                 self.do_install(["any"])
             else:
                 return
-        raise AssertionError(f"they talk without end: {[describe(m) for _, _, m in self.net]}")
+        raise AssertionError(f"The messages never stop: {[describe(m) for _, _, m in self.net]}")
 
     def do_propose(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
@@ -427,7 +428,7 @@ class Stage:
         host.core.transfer(self.now, int(words[1]))
         self.after(host)
 
-    def do_gone(self, words: list[str]) -> None:
+    def do_ended(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
         assert host.core is not None
         host.core.peer_ended(self.now, int(words[1]))
@@ -442,12 +443,12 @@ class Stage:
     def do_snapshot(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
         snap = host.snapshot()
-        assert snap is not None, "nothing new to take a snapshot of"
+        assert snap is not None, "no entry was applied since the last snapshot"
         self.snaps[snap.index] = snap
         self.after(host)
 
     def do_install(self, words: list[str]) -> None:
-        src, dst, index = self._installing(words)
+        src, dst, index = self._take_transfer(words)
         host, sender = self.hosts[dst], self.hosts[src]
         assert host.core is not None
         host.snapshots[index] = sender.snapshots[index]
@@ -458,20 +459,20 @@ class Stage:
             self.after(sender)
 
     def do_lost(self, words: list[str]) -> None:
-        src, dst, index = self._installing(words)
+        src, dst, index = self._take_transfer(words)
         sender = self.hosts[src]
         assert sender.core is not None
         sender.core.snapshot_sent(self.now, dst, index, False)
         self.after(sender)
 
-    def _installing(self, words: list[str]) -> tuple[int, int, int]:
+    def _take_transfer(self, words: list[str]) -> tuple[int, int, int]:
         if words == ["any"]:
             return self.installs.pop(0)
         src, dst = (int(word) for word in words[0].split(">"))
         for position, each in enumerate(self.installs):
             if each[:2] == (src, dst):
                 return self.installs.pop(position)
-        index = max(self.hosts[src].snapshots)  # one from before, come late
+        index = max(self.hosts[src].snapshots)  # A delayed transfer of an earlier snapshot.
         if len(words) > 1:
             index = int(words[1])
         return src, dst, index
@@ -485,8 +486,8 @@ class Stage:
         host = self.hosts[int(words[0])]
         options = dict(word.split("=") for word in words[1:])
         disk = host.disk
-        if "rotten" in options:
-            disk.rotten |= {int(index) for index in options["rotten"].split(",")}
+        if "corrupt" in options:
+            disk.corrupt |= {int(index) for index in options["corrupt"].split(",")}
         if "forgets" in options:
             del disk.entries[int(options["forgets"]) - disk.first :]
             lost = Ballot(EPOCH, 0, 0)
@@ -509,20 +510,21 @@ class Stage:
             self.log(f"{host.nid}: {describe_status(host.core.status)}")
 
 
-def _steady(value: float) -> Callable[[], float]:
+def _constant(value: float) -> Callable[[], float]:
     return lambda: value
 
 
 def play(text: str, engine: str) -> list[tuple[str, str]]:
-    """Run a script: its parts, each with what it printed."""
-    stage = Stage(engine)
+    """Run a script, and return each part with its output."""
+    cluster = ScriptedCluster(engine)
     return [
-        (part, stage.run(command) if command else "") for part, command, _ in parts_of(text, engine)
+        (part, cluster.run(command) if command else "")
+        for part, command, _ in parts_of(text, engine)
     ]
 
 
 def parts_of(text: str, engine: str) -> list[tuple[str, str, str]]:
-    """Cut a script at its blank lines: whole part, its commands, what is expected of the engine."""
+    """Split a script at blank lines. Return each part's text, commands and expected output."""
     parts: list[tuple[str, str, str]] = []
     for part in text.strip().split("\n\n"):
         head, *sections = part.split("\n----")
@@ -537,7 +539,7 @@ def parts_of(text: str, engine: str) -> list[tuple[str, str, str]]:
 
 
 def rewrite(path: Path) -> None:
-    """Put what the engines say today into a script."""
+    """Replace the expected output of a script with the actual output."""
     engines = ("raft", "paxos") if path.parent.name == "both" else (path.parent.name,)
     text = path.read_text()
     played = [play(text, engine) for engine in engines]

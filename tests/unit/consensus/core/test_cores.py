@@ -23,11 +23,11 @@ def core_of(engine: str, boot: Boot = STARTED) -> Core:
     )
 
 
-both = pytest.mark.parametrize("engine", ["raft", "paxos"])
+both_engines = pytest.mark.parametrize("engine", ["raft", "paxos"])
 
 
-@both
-def test_a_core_that_nobody_started_before_notes_what_it_must_not_forget(engine: str) -> None:
+@both_engines
+def test_first_start_stores_the_initial_promise(engine: str) -> None:
     core = core_of(engine, Boot())
 
     ready = core.ready()
@@ -38,8 +38,8 @@ def test_a_core_that_nobody_started_before_notes_what_it_must_not_forget(engine:
     assert ready.write.hard.promised == Ballot(1, 1, 1)
 
 
-@both
-def test_time_does_not_go_back(engine: str) -> None:
+@both_engines
+def test_earlier_time_is_rejected(engine: str) -> None:
     core = core_of(engine)
     core.tick(10)
 
@@ -47,15 +47,15 @@ def test_time_does_not_go_back(engine: str) -> None:
         core.tick(9)
 
 
-@both
-def test_leadership_goes_to_members_only(engine: str) -> None:
+@both_engines
+def test_transfer_to_a_non_member_is_rejected(engine: str) -> None:
     core = core_of(engine)
 
     with pytest.raises(Invalid, match="Node 9 is not a member of epoch 1"):
         core.transfer(0, 9)
 
 
-@both
+@both_engines
 def test_promise_from_a_non_member_is_ignored(engine: str) -> None:
     core = core_of(engine, Boot(HardState(Ballot(1, 2, 3), Ballot(1, 0, 0))))
     core.tick(core.deadline)
@@ -67,7 +67,7 @@ def test_promise_from_a_non_member_is_ignored(engine: str) -> None:
     assert core.status.role == "candidate"
 
 
-@both
+@both_engines
 def test_leader_of_another_epoch_is_ignored(engine: str) -> None:
     core = core_of(engine)
     append = Append(Ballot(2, 1, 2), 0, NO_BALLOT, (), 0, 1, 0, True, 0, 0)
@@ -77,8 +77,8 @@ def test_leader_of_another_epoch_is_ignored(engine: str) -> None:
     assert (core.status.role, core.status.ballot) == ("leader", Ballot(1, 1, 1))
 
 
-@both
-def test_a_damaged_frame_is_told_and_changes_nothing(engine: str) -> None:
+@both_engines
+def test_corrupt_frame_raises_and_leaves_the_log_unchanged(engine: str) -> None:
     core = core_of(engine)
     frame = encode(1, Ballot(1, 1, 1), KIND_BATCH, b"payload", 0).frame
 
@@ -88,15 +88,15 @@ def test_a_damaged_frame_is_told_and_changes_nothing(engine: str) -> None:
     assert core.status.last == 0
 
 
-@both
-def test_a_log_shorter_than_what_was_announced_is_suspect(engine: str) -> None:
+@both_engines
+def test_log_shorter_than_its_commit_index_starts_recovery(engine: str) -> None:
     core = core_of(engine, Boot(HardState(Ballot(1, 2, 2), Ballot(1, 2, 2), commit=5)))
 
     assert core.status.role == "recovering"
 
 
-@both
-def test_no_snapshot_is_taken_above_what_is_durable_here(engine: str) -> None:
+@both_engines
+def test_snapshot_beyond_the_applied_index_is_rejected(engine: str) -> None:
     core = core_of(engine)
     core.propose(0, b"x", 1)
 
@@ -105,6 +105,6 @@ def test_no_snapshot_is_taken_above_what_is_durable_here(engine: str) -> None:
     assert core.snap(0) == NO_SNAPSHOT
 
 
-def test_a_heartbeat_that_is_no_fraction_of_the_timeout_is_refused() -> None:
+def test_heartbeat_interval_close_to_the_timeout_is_rejected() -> None:
     with pytest.raises(AssertionError, match="a third of the election timeout"):
         Settings(election=100, heartbeat=50)

@@ -13,7 +13,7 @@ from waypost._consensus.core.election_timeout import (
 T = 150
 
 
-def test_nothing_is_borne_for_less_than_t() -> None:
+def test_short_pause_keeps_the_base_timeout() -> None:
     timeout = ElectionTimeout(T)
 
     timeout.note_pause(1, 10)
@@ -21,7 +21,7 @@ def test_nothing_is_borne_for_less_than_t() -> None:
     assert timeout.limit == T
 
 
-def test_a_silence_that_ended_is_borne_three_times_as_long() -> None:
+def test_pause_extends_the_timeout_to_a_multiple_of_its_length() -> None:
     timeout = ElectionTimeout(T)
 
     timeout.note_pause(100, 1_000)
@@ -29,7 +29,7 @@ def test_a_silence_that_ended_is_borne_three_times_as_long() -> None:
     assert timeout.limit == PAUSE_FACTOR * 100
 
 
-def test_an_outage_teaches_nothing() -> None:
+def test_outage_does_not_extend_the_timeout() -> None:
     timeout = ElectionTimeout(T)
 
     timeout.note_pause(LONGEST * T + 1, 1_000)
@@ -48,14 +48,14 @@ def test_old_pauses_stop_extending_the_timeout() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 10 * T), st.integers(0, 20 * T))))
-def test_it_stays_between_t_and_the_longest_whatever_is_borne(
-    received: list[tuple[int, int]],
+def test_timeout_stays_within_its_bounds(
+    pauses: list[tuple[int, int]],
 ) -> None:
     timeout, now = ElectionTimeout(T), 0
-    for silence, later in received:
-        now += later
-        timeout.note_pause(silence, now)
+    for pause, delay in pauses:
+        now += delay
+        timeout.note_pause(pause, now)
 
         assert T <= timeout.limit <= LONGEST * T
-        if silence <= LONGEST * T:
-            assert timeout.limit >= min(PAUSE_FACTOR * silence, LONGEST * T)
+        if pause <= LONGEST * T:
+            assert timeout.limit >= min(PAUSE_FACTOR * pause, LONGEST * T)

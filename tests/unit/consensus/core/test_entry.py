@@ -50,7 +50,7 @@ def test_entry_round_trips(
     assert (header.prev, header.length, header.crc) == (prev, len(payload), entry.chain)
 
 
-def test_the_layout_is_the_documented_one() -> None:
+def test_frame_has_the_documented_layout() -> None:
     payload = b"hello"
 
     frame = encode(7, Ballot(5, 6, 4), 1, payload, 0xDEADBEEF).frame
@@ -61,7 +61,7 @@ def test_the_layout_is_the_documented_one() -> None:
 
 
 @given(ENTRIES, st.data())
-def test_no_single_flipped_bit_is_believed(entry: Entry, data: st.DataObject) -> None:
+def test_any_flipped_bit_is_detected(entry: Entry, data: st.DataObject) -> None:
     bit = data.draw(st.integers(0, len(entry.frame) * 8 - 1))
     frame = bytearray(entry.frame)
     frame[bit // 8] ^= 1 << bit % 8
@@ -71,7 +71,7 @@ def test_no_single_flipped_bit_is_believed(entry: Entry, data: st.DataObject) ->
 
 
 @given(st.binary(max_size=200) | st.builds(lambda e, b: e.frame[:60] + b, ENTRIES, st.binary()))
-def test_bytes_are_an_entry_or_corrupt_data_and_never_anything_else(data: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_corrupt_data(data: bytes) -> None:
     try:
         entry = parse(data)
     except CorruptData:
@@ -80,12 +80,12 @@ def test_bytes_are_an_entry_or_corrupt_data_and_never_anything_else(data: bytes)
 
 
 @given(ENTRIES, st.integers(1, 400))
-def test_a_frame_cut_short_is_corrupt_data(entry: Entry, cut: int) -> None:
+def test_truncated_frame_is_rejected(entry: Entry, cut: int) -> None:
     with pytest.raises(CorruptData):
         parse(entry.frame[:-cut])
 
 
-def test_a_rotten_payload_still_says_which_entry_it_was() -> None:
+def test_header_is_readable_despite_a_corrupt_payload() -> None:
     frame = bytearray(encode(9, BALLOT, KIND_BATCH, b"payload", 1).frame)
     frame[HEADER_BYTES] ^= 1
 
@@ -96,7 +96,7 @@ def test_a_rotten_payload_still_says_which_entry_it_was() -> None:
     assert not payload_is_whole(header, bytes(frame))
 
 
-def test_equal_header_checksums_mean_equal_logs_up_to_there() -> None:
+def test_chain_checksum_depends_on_earlier_entries() -> None:
     def log(*payloads: bytes) -> int:
         chain = 0
         for index, payload in enumerate(payloads, 1):
@@ -107,17 +107,17 @@ def test_equal_header_checksums_mean_equal_logs_up_to_there() -> None:
     assert log(b"a", b"b", b"c") != log(b"x", b"b", b"c")
 
 
-def test_a_nodes_own_notes_are_no_log_entries() -> None:
+def test_local_record_is_not_parsed_as_an_entry() -> None:
     with pytest.raises(CorruptData, match="has an unsupported kind or flags"):
         parse(pack(LOCAL_KINDS, 1, NO_BALLOT))
 
 
-def test_a_payload_beyond_the_limit_is_refused_with_the_limit() -> None:
+def test_oversized_payload_is_rejected() -> None:
     with pytest.raises(Invalid, match=str(PAYLOAD_BYTES_MAX)):
         encode(1, BALLOT, KIND_BATCH, bytes(PAYLOAD_BYTES_MAX + 1), 0)
 
 
-def test_the_payload_is_a_view_and_no_copy() -> None:
+def test_payload_is_not_copied() -> None:
     entry = encode(1, BALLOT, KIND_BATCH, bytes(1000), 0)
 
     assert entry.payload.obj is entry.frame

@@ -18,7 +18,7 @@ from waypost._consensus.core.external import TAKEN_WITHIN, ExternalCore
 from waypost._consensus.core.settings import LAN
 from waypost.errors import CorruptData
 
-SEAL = encode(1, Ballot(1, 1, 7), KIND_SEAL, b"the way out", 0)
+SEAL = encode(1, Ballot(1, 1, 7), KIND_SEAL, b"epoch 2", 0)
 MEMBERS = {7: Peer("a", ""), 8: Peer("b", "")}
 EPOCH = Epoch(0xABC, 2, "etcd", MEMBERS, 2, 7, SEAL.ballot, MEMBERS)
 HARD = HardState(Ballot(2, 1, 7), Ballot(2, 0, 0), 1)
@@ -32,13 +32,13 @@ def started(me: int = 7, boot: Boot | None = None) -> ExternalCore:
 
 
 def drain(core: ExternalCore) -> list[Ready]:
-    found: list[Ready] = []
+    outputs: list[Ready] = []
     while (one := core.ready()) is not None:
-        found.append(one)
-    return found
+        outputs.append(one)
+    return outputs
 
 
-def test_external_entries_are_committed_and_written_and_complete_proposals() -> None:
+def test_external_entries_are_stored_and_complete_proposals() -> None:
     core = started()
     core.propose(1, b"mine", 40)
     (request,) = core.take_requests()
@@ -54,7 +54,7 @@ def test_external_entries_are_committed_and_written_and_complete_proposals() -> 
     assert [bytes(each.payload) for each in ready.write.entries] == [b"theirs", b"mine"]
 
 
-def test_every_member_makes_the_same_log_of_it() -> None:
+def test_members_build_identical_frames() -> None:
     cores = started(7), started(8)
     for core in cores:
         core.entry(1, 2, KIND_BATCH, b"a")
@@ -68,7 +68,7 @@ def test_proposals_missing_from_the_log_at_the_seal_are_lost() -> None:
     core.propose(1, b"too late", 40)
     core.take_requests()
     core.propose(1, b"not even sent", 41)
-    core.entry(2, 2, KIND_SEAL, b"the way on")
+    core.entry(2, 2, KIND_SEAL, b"epoch 3")
 
     (ready,) = drain(core)
     assert ready.done == (Done(40, "lost", 0, 7), Done(41, "lost", 0, 7))
@@ -78,11 +78,11 @@ def test_proposals_missing_from_the_log_at_the_seal_are_lost() -> None:
     assert drain(core)[0].done == (Done(42, "refused", 0, 7),)
 
 
-def test_an_entry_that_does_not_follow_is_refused() -> None:
+def test_entry_after_a_gap_or_the_seal_is_rejected() -> None:
     core = started()
     with pytest.raises(CorruptData, match="Entry 3 arrived after entry 1"):
         core.entry(1, 3, KIND_BATCH, b"a hole before it")
-    core.entry(1, 2, KIND_SEAL, b"the way on")
+    core.entry(1, 2, KIND_SEAL, b"epoch 3")
     with pytest.raises(CorruptData, match="which ends the epoch"):
         core.entry(1, 3, KIND_BATCH, b"after the end")
 
@@ -98,11 +98,11 @@ def test_requests_not_submitted_to_the_log_time_out() -> None:
     assert ready.reads_failed == (41,)
 
 
-def test_corrupt_entries_are_truncated_and_refetched_from_the_external_log() -> None:
+def test_corrupt_entries_are_truncated_and_fetched_again() -> None:
     two = encode(2, Ballot(2, 1, 0), KIND_BATCH, b"a", SEAL.chain)
     three = encode(3, Ballot(2, 1, 0), KIND_BATCH, b"b", two.chain)
-    rotten = Boot(HARD, entries=(SEAL, two, three), faulty=(3,), epoch=EPOCH)
-    core = ExternalCore(7, EPOCH, rotten, now=0, settings=LAN)
+    damaged = Boot(HARD, entries=(SEAL, two, three), faulty=(3,), epoch=EPOCH)
+    core = ExternalCore(7, EPOCH, damaged, now=0, settings=LAN)
 
     (ready,) = drain(core)
     assert (core.last, ready.commit) == (2, 2)
@@ -112,7 +112,7 @@ def test_corrupt_entries_are_truncated_and_refetched_from_the_external_log() -> 
     assert core.entries(3, 3)[0].frame == three.frame
 
 
-def test_a_snapshot_from_there_takes_the_place_of_the_log() -> None:
+def test_external_snapshot_replaces_the_log() -> None:
     core = started()
     snap = SnapshotMeta(9, Ballot(2, 1, 0), KIND_BATCH, 0xBEEF)
     core.snapshot_staged(1, 7, snap)
@@ -124,7 +124,7 @@ def test_a_snapshot_from_there_takes_the_place_of_the_log() -> None:
     assert core.entries(10, 10)[0].prev == 0xBEEF
 
 
-def test_members_tell_each_other_how_far_they_hold_the_log() -> None:
+def test_members_exchange_their_durable_indexes() -> None:
     one, other = started(7), started(8)
     one.entry(1, 2, KIND_BATCH, b"a")
     (ready,) = drain(one)

@@ -16,7 +16,7 @@ def started() -> tuple[Log, Journal]:
     return log, Journal(log, HardState())
 
 
-def test_a_write_takes_all_that_came_since_the_last_one() -> None:
+def test_pending_changes_are_batched_into_one_write() -> None:
     log, journal = started()
     put(log)
     put(log)
@@ -30,7 +30,7 @@ def test_a_write_takes_all_that_came_since_the_last_one() -> None:
     assert journal.take(0, 0) is None
 
 
-def test_entries_truncated_during_a_write_never_count_as_durable() -> None:
+def test_entries_truncated_during_a_write_are_not_durable() -> None:
     log, journal = started()
     put(log, b"old")
     put(log, b"old")
@@ -58,7 +58,7 @@ def test_truncating_unwritten_entries_needs_no_disk_write() -> None:
     assert journal.take(0, 0) is None
 
 
-def test_a_message_waits_for_everything_that_was_noted_before_it() -> None:
+def test_message_is_held_until_earlier_changes_are_durable() -> None:
     log, journal = started()
     put(log)
     journal.hold(2, Handoff(Ballot(1, 1, 1)))
@@ -69,10 +69,10 @@ def test_a_message_waits_for_everything_that_was_noted_before_it() -> None:
 
     assert journal.released() == [(2, Handoff(Ballot(1, 1, 1)))]
     journal.hold(3, Handoff(Ballot(1, 1, 1)))
-    assert [dst for dst, _ in journal.released()] == [3], "nothing is being written"
+    assert [dst for dst, _ in journal.released()] == [3], "no write is pending"
 
 
-def test_the_commit_index_alone_asks_for_no_write() -> None:
+def test_commit_index_alone_causes_no_write() -> None:
     log, journal = started()
     put(log)
     journal.take(0, 0)
@@ -80,7 +80,7 @@ def test_the_commit_index_alone_asks_for_no_write() -> None:
     assert journal.take(0, 1) is None
 
 
-def test_latency_covers_the_last_write_and_the_oldest_write_in_flight() -> None:
+def test_latency_covers_the_last_and_the_oldest_pending_write() -> None:
     log, journal = started()
     put(log)
     journal.take(5, 0)

@@ -11,7 +11,7 @@ from waypost.errors import ProtocolViolation
 
 
 def entries_of(rounds: list[int], *, seal_at: int = 0) -> list[Entry]:
-    """Entries in these rounds, chained from the first index on."""
+    """Return a chain of entries from index 1, one for each round."""
     entries: list[Entry] = []
     chain = 0
     for index, round_ in enumerate(rounds, 1):
@@ -25,7 +25,7 @@ def log_of(rounds: list[int], faulty: tuple[int, ...] = (), *, seal_at: int = 0)
     return Log(1, NO_SNAPSHOT, entries_of(rounds, seal_at=seal_at), faulty)
 
 
-def blank(entry: Entry) -> Entry:
+def unreadable(entry: Entry) -> Entry:
     return Entry(entry.index, NO_BALLOT, 0, b"")
 
 
@@ -33,9 +33,7 @@ ROUNDS = st.lists(st.integers(1, 5), max_size=12).map(sorted)
 
 
 @given(ROUNDS, ROUNDS)
-def test_a_hint_never_skips_the_place_where_two_logs_meet(
-    ours: list[int], theirs: list[int]
-) -> None:
+def test_hint_never_skips_the_last_common_entry(ours: list[int], theirs: list[int]) -> None:
     log = log_of(ours)
     common = 0
     while common < min(len(ours), len(theirs)) and ours[common] == theirs[common]:
@@ -48,7 +46,7 @@ def test_a_hint_never_skips_the_place_where_two_logs_meet(
         assert common <= hint <= min(prev, len(ours))
 
 
-def test_entries_that_do_not_continue_the_log_are_refused_and_change_nothing() -> None:
+def test_entry_with_a_foreign_chain_is_rejected() -> None:
     log = log_of([1, 1])
     foreign_entry = encode(3, Ballot(1, 2, 1), KIND_BATCH, b"x", 12345)
 
@@ -58,7 +56,7 @@ def test_entries_that_do_not_continue_the_log_are_refused_and_change_nothing() -
     assert log.last == 2
 
 
-def test_a_seal_goes_with_its_truncation() -> None:
+def test_truncation_removes_the_seal() -> None:
     log = log_of([1, 1, 1], seal_at=2)
 
     assert log.seal == 2
@@ -66,15 +64,15 @@ def test_a_seal_goes_with_its_truncation() -> None:
     assert log.seal == 0
 
 
-def test_the_seal_of_a_snapshot_still_seals() -> None:
+def test_snapshot_at_a_seal_keeps_the_log_sealed() -> None:
     log = Log(1, SnapshotMeta(7, Ballot(1, 1, 1), KIND_SEAL, 1), (), ())
 
     assert log.seal == 7
 
 
-def test_a_rotten_entry_is_put_back_only_if_it_is_proved_to_be_that_one() -> None:
+def test_repair_accepts_only_the_original_entry() -> None:
     entries = entries_of([1, 1, 1])
-    log = Log(1, NO_SNAPSHOT, [entries[0], blank(entries[1]), entries[2]], (2,))
+    log = Log(1, NO_SNAPSHOT, [entries[0], unreadable(entries[1]), entries[2]], (2,))
     other = encode(2, Ballot(1, 1, 1), KIND_BATCH, b"another", entries[0].chain)
 
     assert not log.repair(other)
@@ -84,15 +82,15 @@ def test_a_rotten_entry_is_put_back_only_if_it_is_proved_to_be_that_one() -> Non
     assert not log.repair(entries[1])
 
 
-def test_the_last_entry_without_its_header_is_proved_by_nothing() -> None:
+def test_last_entry_without_a_header_cannot_be_repaired() -> None:
     entries = entries_of([1, 1])
-    log = Log(1, NO_SNAPSHOT, [entries[0], blank(entries[1])], (2,))
+    log = Log(1, NO_SNAPSHOT, [entries[0], unreadable(entries[1])], (2,))
 
     assert not log.repair(entries[1])
     assert log.may_be(2, entries[1].chain)
 
 
-def test_frames_come_as_many_as_fit_and_one_at_least() -> None:
+def test_frames_respects_the_size_limit_but_returns_at_least_one() -> None:
     log = log_of([1, 1, 1])
     size = len(log.at(1).frame)
 
@@ -101,7 +99,7 @@ def test_frames_come_as_many_as_fit_and_one_at_least() -> None:
     assert len(log.frames(2, 100 * size)[0]) == 2
 
 
-def test_a_log_goes_on_behind_what_it_dropped() -> None:
+def test_log_continues_after_its_prefix_is_dropped() -> None:
     log = log_of([1, 2, 3], faulty=(1,))
     entries = entries_of([1, 2, 3, 3])
 
@@ -114,7 +112,7 @@ def test_a_log_goes_on_behind_what_it_dropped() -> None:
         log.at(2)
 
 
-def test_a_hint_skips_every_entry_of_a_later_term() -> None:
+def test_hint_skips_entries_of_later_terms() -> None:
     log = log_of([1, 1, 3, 3, 3, 3])
 
     assert log.hint(6, Ballot(1, 2, 1)) == 2

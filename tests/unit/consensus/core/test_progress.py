@@ -3,7 +3,7 @@
 from waypost._consensus.core.progress import Progress
 
 
-def test_an_older_ack_takes_nothing_back() -> None:
+def test_older_ack_does_not_lower_the_match_index() -> None:
     peer = Progress(2, 1, 0)
     peer.matched(5, 5)
 
@@ -12,7 +12,7 @@ def test_an_older_ack_takes_nothing_back() -> None:
     assert peer.match == 5
 
 
-def test_only_a_lost_disk_takes_a_match_back() -> None:
+def test_forget_resets_the_match_index() -> None:
     peer = Progress(2, 1, 0)
     peer.matched(5, 5)
 

@@ -9,20 +9,20 @@ from waypost._consensus.core.quorum import majority, reached
 
 
 @given(st.integers(1, 9))
-def test_any_two_majorities_have_a_member_in_common(members: int) -> None:
+def test_any_two_majorities_intersect(members: int) -> None:
     size = majority(members)
 
     for one in combinations(range(members), size):
         for other in combinations(range(members), size):
             assert set(one) & set(other)
-    assert 2 * (size - 1) <= members, "and none is larger than it must be"
+    assert 2 * (size - 1) <= members, "the majority is larger than necessary"
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
-def test_reached_returns_the_highest_value_that_a_quorum_has(values: list[int]) -> None:
+def test_reached_returns_the_highest_value_of_a_quorum(values: list[int]) -> None:
     quorum = majority(len(values))
 
-    found = reached(values, quorum)
+    value_reached = reached(values, quorum)
 
-    assert sum(value >= found for value in values) >= quorum
-    assert sum(value > found for value in values) < quorum
+    assert sum(value >= value_reached for value in values) >= quorum
+    assert sum(value > value_reached for value in values) < quorum

@@ -9,7 +9,7 @@ from waypost._consensus.core.reads import FollowerReads, Freshness, ReadRounds
 from waypost._consensus.core.settings import LAN
 
 
-def test_a_read_is_not_confirmed_by_the_round_under_way_when_it_came() -> None:
+def test_read_is_not_confirmed_by_an_earlier_round() -> None:
     rounds = ReadRounds()
     rounds.begin(10, 0)
     rounds.read(0, 7, 3)
@@ -24,7 +24,7 @@ def test_a_read_is_not_confirmed_by_the_round_under_way_when_it_came() -> None:
     assert rounds.confirmed_at == 20
 
 
-def test_a_read_sees_the_barrier_and_waits_until_it_is_committed() -> None:
+def test_read_waits_until_the_barrier_is_committed() -> None:
     rounds = ReadRounds()
     rounds.read(0, 7, 3)
     rounds.begin(10, 3)
@@ -34,12 +34,12 @@ def test_a_read_sees_the_barrier_and_waits_until_it_is_committed() -> None:
     assert rounds.take(5, 5) == [(0, 7, 5)]
 
 
-def test_only_the_question_under_way_is_answered() -> None:
+def test_only_the_response_to_the_pending_request_confirms_reads() -> None:
     pending_reads = FollowerReads(100)
     pending_reads.read(1)
     first = pending_reads.next(50)
     pending_reads.read(2)
-    assert pending_reads.next(50) == 0, "one question at a time"
+    assert pending_reads.next(50) == 0, "only one request may be pending"
 
     assert pending_reads.take_confirmed(first - 1) == []
     assert pending_reads.take_confirmed(first) == [1]
@@ -50,7 +50,7 @@ def test_only_the_question_under_way_is_answered() -> None:
     assert pending_reads.give_up() == [2]
 
 
-def test_freshness_is_granted_when_what_it_speaks_of_is_applied() -> None:
+def test_freshness_advances_when_its_commit_index_is_applied() -> None:
     freshness = Freshness()
     freshness.applied(3)
 
@@ -59,7 +59,7 @@ def test_freshness_is_granted_when_what_it_speaks_of_is_applied() -> None:
     assert freshness.at == 0
 
     freshness.applied(5)
-    assert freshness.at == 100, "the newer one would have waited for ever under load"
+    assert freshness.at == 100, "waiting for the newest offer would starve under load"
     freshness.offer(300, commit=5)
     assert freshness.at == 300
     freshness.offer(250, commit=5)
@@ -71,7 +71,7 @@ def started_member(roll: float) -> MemberState:
     return MemberState(1, epoch, Boot(), now=0, settings=LAN, random=lambda: roll)
 
 
-def test_an_answer_from_before_a_restart_confirms_no_read() -> None:
+def test_response_from_before_a_restart_confirms_no_read() -> None:
     before = Follower(started_member(0.25), Ballot(1, 1, 2), 2).pending_reads
     after = Follower(started_member(0.75), Ballot(1, 1, 2), 2).pending_reads
     before.read(7)
@@ -82,7 +82,7 @@ def test_an_answer_from_before_a_restart_confirms_no_read() -> None:
     assert after.take_confirmed(new) == [8]
 
 
-def test_a_member_that_installs_a_snapshot_is_fresh_only_once_its_state_is_loaded() -> None:
+def test_installed_snapshot_is_fresh_only_after_it_is_loaded() -> None:
     member = started_member(0.5)
     member.freshness.offer(500, 10)
 

@@ -14,7 +14,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("path", "engine"), CASES)
-def test_a_conversation_goes_as_it_is_written(path: Path, engine: str) -> None:
+def test_script_produces_its_expected_output(path: Path, engine: str) -> None:
     text = path.read_text()
 
     played = play(text, engine)
@@ -23,5 +23,5 @@ def test_a_conversation_goes_as_it_is_written(path: Path, engine: str) -> None:
         assert output == expected, f"{path.name}: after {command!r}"
 
 
-def test_there_are_scripts() -> None:
+def test_scripts_are_found() -> None:
     assert len(CASES) > 50

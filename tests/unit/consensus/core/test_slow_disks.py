@@ -58,8 +58,8 @@ class Cluster:
             for ready in host.drain(now):
                 self._messages[self.now_ms + self._link_ms] += [(nid, *each) for each in ready.send]
                 self.reads += [request_id for request_id, _ in ready.reads]
-            if host.flying:
-                self._syncs.setdefault(nid, (self.now_ms, len(host.flying)))
+            if host.pending_writes:
+                self._syncs.setdefault(nid, (self.now_ms, len(host.pending_writes)))
         leading = {nid for nid in self.hosts if self.core(nid).status.role == "leader"}
         self.leaders += leading - self._leading
         self._leading = leading

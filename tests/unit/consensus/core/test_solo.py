@@ -24,16 +24,13 @@ from waypost.errors import Invalid, ProtocolViolation
 
 
 def ready(core: SoloCore) -> Ready:
-    found = core.ready()
-    assert found is not None
-    return found
+    output = core.ready()
+    assert output is not None
+    return output
 
 
 def drain(core: SoloCore) -> list[Ready]:
-    found: list[Ready] = []
-    while (one := core.ready()) is not None:
-        found.append(one)
-    return found
+    return list(iter(core.ready, None))
 
 
 def started(boot: Boot | None = None, **bounds: int) -> SoloCore:
@@ -51,7 +48,7 @@ def log_of(*payloads: bytes, epoch: int = 1, seal_at: int = 0) -> tuple[Entry, .
     return tuple(entries)
 
 
-def test_a_proposal_is_answered_only_when_it_is_durable() -> None:
+def test_proposal_completes_only_when_it_is_durable() -> None:
     core = started()
 
     core.propose(1, b"a", 7)
@@ -66,7 +63,7 @@ def test_a_proposal_is_answered_only_when_it_is_durable() -> None:
     assert core.ready() is None
 
 
-def test_all_that_came_since_the_last_ready_is_one_write() -> None:
+def test_pending_proposals_are_batched_into_one_write() -> None:
     core = started()
 
     for request_id in range(5):
@@ -79,7 +76,7 @@ def test_all_that_came_since_the_last_ready_is_one_write() -> None:
     assert [done.request_id for done in ready(core).done] == [0, 1, 2, 3, 4]
 
 
-def test_several_writes_may_be_on_their_way_and_one_report_covers_all_before_it() -> None:
+def test_persisted_covers_all_earlier_writes() -> None:
     core = started()
     writes: list[Write] = []
     for request_id in (1, 2, 3):
@@ -109,7 +106,7 @@ def test_entries_are_chained_and_carry_the_cores_ballot() -> None:
     assert first.ballot == core.status.ballot
 
 
-def test_the_first_write_carries_the_promise_and_later_ones_do_not() -> None:
+def test_only_the_first_write_stores_the_promise() -> None:
     core = started()
     core.propose(0, b"a", 1)
     first = ready(core).write
@@ -122,7 +119,7 @@ def test_the_first_write_carries_the_promise_and_later_ones_do_not() -> None:
     assert second.hard is None
 
 
-def test_a_read_is_confirmed_at_what_is_durable_and_not_at_what_is_appended() -> None:
+def test_read_index_is_the_durable_index() -> None:
     core = started()
     core.propose(0, b"a", 1)
     write = ready(core).write
@@ -136,7 +133,7 @@ def test_a_read_is_confirmed_at_what_is_durable_and_not_at_what_is_appended() ->
     assert ready(core).reads == ((101, 1),)
 
 
-def test_a_read_after_an_answer_sees_what_was_answered() -> None:
+def test_read_sees_a_completed_write() -> None:
     core = started()
     core.propose(0, b"a", 1)
     write = ready(core).write
@@ -149,7 +146,7 @@ def test_a_read_after_an_answer_sees_what_was_answered() -> None:
     assert ready(core).reads[0][1] >= done.index
 
 
-def test_everything_found_at_restart_is_committed() -> None:
+def test_restart_commits_all_stored_entries() -> None:
     core = SoloCore(1, Boot(HardState(Ballot(1, 1, 1)), entries=log_of(b"a", b"b")))
 
     first = ready(core)
@@ -161,7 +158,7 @@ def test_everything_found_at_restart_is_committed() -> None:
     assert [bytes(entry.payload) for entry in core.entries(1, 2)] == [b"a", b"b"]
 
 
-def test_a_restart_goes_on_with_the_chain_and_a_higher_round() -> None:
+def test_restart_continues_the_chain_in_a_higher_round() -> None:
     entries = log_of(b"a", b"b")
     core = started(Boot(HardState(Ballot(1, 4, 1)), entries=entries))
 
@@ -174,7 +171,7 @@ def test_a_restart_goes_on_with_the_chain_and_a_higher_round() -> None:
     assert write.entries[0].frame[44:48] == entries[-1].frame[:4]
 
 
-def test_a_restart_behind_a_snapshot_goes_on_with_the_snapshots_chain() -> None:
+def test_restart_continues_the_chain_of_the_snapshot() -> None:
     core = started(
         Boot(HardState(Ballot(1, 1, 1)), SnapshotMeta(10, Ballot(1, 1, 1), KIND_BATCH, 0xABCD))
     )
@@ -188,7 +185,7 @@ def test_a_restart_behind_a_snapshot_goes_on_with_the_snapshots_chain() -> None:
     assert core.status.commit == 10
 
 
-def test_a_full_disk_refuses_proposals_and_finishes_what_was_accepted() -> None:
+def test_full_disk_refuses_only_new_proposals() -> None:
     core = started()
     core.propose(0, b"a", 1)
 
@@ -210,7 +207,7 @@ def test_a_full_disk_refuses_proposals_and_finishes_what_was_accepted() -> None:
     assert write.entries[0].index == 2
 
 
-def test_uncommitted_bytes_are_bounded_by_refusal_and_not_by_queueing() -> None:
+def test_proposal_over_the_uncommitted_limit_is_refused() -> None:
     core = started(uncommitted_bytes_max=100)
 
     for request_id in (1, 2, 3):
@@ -227,7 +224,7 @@ def test_uncommitted_bytes_are_bounded_by_refusal_and_not_by_queueing() -> None:
     assert len(write.entries) == 1
 
 
-def test_a_batch_of_any_size_goes_through_when_nothing_else_waits() -> None:
+def test_oversized_batch_is_accepted_if_none_is_pending() -> None:
     core = started(uncommitted_bytes_max=100)
 
     core.propose(0, bytes(5000), 1)
@@ -237,7 +234,7 @@ def test_a_batch_of_any_size_goes_through_when_nothing_else_waits() -> None:
     assert len(write.entries) == 1
 
 
-def test_nothing_is_taken_behind_a_seal_and_nothing_read_after_it() -> None:
+def test_seal_refuses_later_proposals_and_reads() -> None:
     core = started()
     core.propose(0, b"a", 1)
     core.seal(0, b"next epoch", 2)
@@ -265,20 +262,20 @@ def test_nothing_is_taken_behind_a_seal_and_nothing_read_after_it() -> None:
     assert second.commit == 2
 
 
-def test_a_restart_behind_a_seal_stays_sealed() -> None:
+def test_restart_after_a_seal_stays_sealed() -> None:
     boot = Boot(HardState(Ballot(1, 1, 1)), entries=log_of(b"a", b"seal", b"stray", seal_at=2))
     core = SoloCore(1, boot)
 
     core.propose(0, b"b", 1)
-    found = ready(core)
+    output = ready(core)
 
-    assert found.commit == 2
-    assert found.done[0].what == "refused"
-    assert found.status is not None
-    assert found.status.sealed == 2
+    assert output.commit == 2
+    assert output.done[0].what == "refused"
+    assert output.status is not None
+    assert output.status.sealed == 2
 
 
-def test_a_seal_that_only_a_snapshot_remembers_still_seals() -> None:
+def test_restart_from_a_snapshot_at_the_seal_stays_sealed() -> None:
     core = started()
     core.propose(0, b"a", 1)
     core.seal(0, b"end", 2)
@@ -294,7 +291,7 @@ def test_a_seal_that_only_a_snapshot_remembers_still_seals() -> None:
     assert ready(again).done[0].what == "refused"
 
 
-def test_the_seal_of_an_earlier_epoch_ends_nothing_now() -> None:
+def test_seal_of_an_earlier_epoch_is_ignored() -> None:
     boot = Boot(HardState(Ballot(2, 1, 1)), entries=log_of(b"a", b"seal", seal_at=2))
     core = started(boot)
 
@@ -306,7 +303,7 @@ def test_the_seal_of_an_earlier_epoch_ends_nothing_now() -> None:
     assert core.status.sealed == 0
 
 
-def test_compaction_frees_the_log_and_marks_the_snapshot_in_the_next_write() -> None:
+def test_compaction_drops_entries_and_records_the_snapshot() -> None:
     core = started()
     for request_id in range(4):
         core.propose(0, b"x", request_id)
@@ -330,7 +327,7 @@ def test_compaction_frees_the_log_and_marks_the_snapshot_in_the_next_write() -> 
     assert core.ready() is None
 
 
-def test_no_snapshot_is_taken_of_what_is_not_applied() -> None:
+def test_snapshot_beyond_the_applied_index_is_rejected() -> None:
     core = started()
     core.propose(0, b"x", 1)
     write = ready(core).write
@@ -341,7 +338,7 @@ def test_no_snapshot_is_taken_of_what_is_not_applied() -> None:
         core.snap(1)
 
 
-def test_a_snapshot_of_another_log_is_not_taken_for_this_one() -> None:
+def test_snapshot_of_another_log_is_rejected() -> None:
     core = started()
     core.propose(0, b"x", 1)
     write = ready(core).write
@@ -353,7 +350,7 @@ def test_a_snapshot_of_another_log_is_not_taken_for_this_one() -> None:
         core.compact(SnapshotMeta(1, Ballot(9, 9, 9), KIND_BATCH, 1))
 
 
-def test_nothing_is_applied_that_is_not_committed_and_nothing_twice() -> None:
+def test_applied_index_must_be_committed_and_monotonic() -> None:
     core = started()
     core.propose(0, b"x", 1)
     write = ready(core).write
@@ -367,14 +364,14 @@ def test_nothing_is_applied_that_is_not_committed_and_nothing_twice() -> None:
         core.applied(0, 0)
 
 
-def test_a_write_that_was_never_handed_out_cannot_be_durable() -> None:
+def test_persisting_an_unissued_write_is_rejected() -> None:
     core = started()
 
     with pytest.raises(AssertionError, match="never issued"):
         core.persisted(0, 1)
 
 
-def test_time_does_not_go_back() -> None:
+def test_earlier_time_is_rejected() -> None:
     core = started()
     core.tick(10)
 
@@ -382,7 +379,7 @@ def test_time_does_not_go_back() -> None:
         core.tick(9)
 
 
-def test_it_waits_for_nobody() -> None:
+def test_core_has_no_deadline() -> None:
     core = started()
 
     assert core.deadline == FOREVER
@@ -390,7 +387,7 @@ def test_it_waits_for_nobody() -> None:
     assert core.ready() is None
 
 
-def test_a_message_to_a_cluster_of_one_breaks_the_protocol() -> None:
+def test_peer_traffic_is_rejected() -> None:
     core = started()
 
     with pytest.raises(ProtocolViolation, match="Node 2 sent Hard"):
@@ -401,7 +398,7 @@ def test_a_message_to_a_cluster_of_one_breaks_the_protocol() -> None:
         core.snapshot_sent(0, 2, 1, True)
 
 
-def test_leadership_goes_to_nobody_else() -> None:
+def test_transfer_to_another_node_is_rejected() -> None:
     core = started()
 
     core.transfer(0, 1)
@@ -409,7 +406,7 @@ def test_leadership_goes_to_nobody_else() -> None:
         core.transfer(0, 2)
 
 
-def test_a_damaged_log_is_not_for_a_cluster_of_one() -> None:
+def test_damaged_log_is_rejected() -> None:
     with pytest.raises(AssertionError, match="cannot repair"):
         SoloCore(1, Boot(HardState(suspect=True)))
     with pytest.raises(AssertionError, match="cannot repair"):
@@ -423,7 +420,7 @@ INPUTS = st.lists(
 
 
 @given(INPUTS)
-def test_the_same_inputs_give_the_same_outputs(inputs: list[tuple[str, bytes]]) -> None:
+def test_core_is_deterministic(inputs: list[tuple[str, bytes]]) -> None:
     def run() -> list[Ready | None]:
         core = SoloCore(1, Boot())
         outputs: list[Ready | None] = []
@@ -449,20 +446,20 @@ def test_the_same_inputs_give_the_same_outputs(inputs: list[tuple[str, bytes]]) 
 
 
 class SoloMachine(RuleBasedStateMachine):
-    """A core against a plain list of durable writes, with crashes in between."""
+    """Compares a core with a list of durable writes, across crashes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.core = SoloCore(1, Boot(), uncommitted_bytes_max=200)
-        self.disk: list[Write] = []  # durable
-        self.under_way: list[Write] = []
-        self.requests: dict[int, str] = {}  # token: payload
+        self.disk: list[Write] = []  # The durable writes.
+        self.pending_writes: list[Write] = []
+        self.requests: dict[int, str] = {}  # Payloads by request id.
         self.responses: dict[int, Done] = {}
-        self.promised: dict[int, bytes] = {}  # index: payload that was answered as committed
+        self.acknowledged: dict[int, bytes] = {}  # Committed payloads by index.
         self.applied: list[bytes] = []
         self.request_id = 0
         self.now = 0
-        self.floor = 0  # what every later read must see
+        self.read_floor = 0  # The lowest index that a read may return.
 
     @rule(payload=st.binary(max_size=80))
     def propose(self, payload: bytes) -> None:
@@ -479,38 +476,38 @@ class SoloMachine(RuleBasedStateMachine):
     @rule()
     def step(self) -> None:
         self.now += 1
-        while (found := self.core.ready()) is not None:
-            if found.write is not None:
-                self.under_way.append(found.write)
-            for entry in self.core.entries(len(self.applied) + 1, found.commit):
+        while (output := self.core.ready()) is not None:
+            if output.write is not None:
+                self.pending_writes.append(output.write)
+            for entry in self.core.entries(len(self.applied) + 1, output.commit):
                 self.applied.append(bytes(entry.payload))
-            self.core.applied(self.now, found.commit)
-            for done in found.done:
+            self.core.applied(self.now, output.commit)
+            for done in output.done:
                 assert done.request_id not in self.responses
                 self.responses[done.request_id] = done
                 if done.what == "committed":
                     payload = bytes.fromhex(self.requests[done.request_id])
                     assert self.applied[done.index - 1] == payload
-                    self.promised[done.index] = payload
-                    self.floor = max(self.floor, done.index)
-            for _, index in found.reads:
-                assert self.floor <= index <= found.commit
+                    self.acknowledged[done.index] = payload
+                    self.read_floor = max(self.read_floor, done.index)
+            for _, index in output.reads:
+                assert self.read_floor <= index <= output.commit
         waiting = [request_id for request_id in self.requests if request_id not in self.responses]
         assert len(waiting) == self.core.status.last - self.core.status.commit
 
-    @precondition(lambda self: self.under_way)
+    @precondition(lambda self: self.pending_writes)
     @rule(data=st.data())
     def become_durable(self, data: st.DataObject) -> None:
-        count = data.draw(st.integers(1, len(self.under_way)))
-        done, self.under_way = self.under_way[:count], self.under_way[count:]
+        count = data.draw(st.integers(1, len(self.pending_writes)))
+        done, self.pending_writes = self.pending_writes[:count], self.pending_writes[count:]
         self.disk += done
         self.core.persisted(self.now, done[-1].seq)
 
     @rule(data=st.data())
     def crash(self, data: st.DataObject) -> None:
-        retained = data.draw(st.integers(0, len(self.under_way)))
-        self.disk += self.under_way[:retained]
-        self.under_way = []
+        retained = data.draw(st.integers(0, len(self.pending_writes)))
+        self.disk += self.pending_writes[:retained]
+        self.pending_writes = []
         hard = HardState()
         entries: list[Entry] = []
         for write in self.disk:
@@ -523,7 +520,7 @@ class SoloMachine(RuleBasedStateMachine):
 
     @invariant()
     def acknowledged_writes_are_never_lost(self) -> None:
-        for index, payload in self.promised.items():
+        for index, payload in self.acknowledged.items():
             assert self.applied[index - 1] == payload
 
 
@@ -531,7 +528,7 @@ SoloMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40
 TestSolo = SoloMachine.TestCase
 
 
-def test_every_token_is_answered_exactly_once() -> None:
+def test_every_request_completes_exactly_once() -> None:
     core = started(uncommitted_bytes_max=64)
     responses: list[int] = []
     failed: list[int] = []
@@ -547,20 +544,20 @@ def test_every_token_is_answered_exactly_once() -> None:
             core.set_disk_space(True)
             core.seal(request_id, b"end", 1000)
         if request_id % 4 == 0:
-            for found in drain(core):
-                if found.write is not None:
-                    core.persisted(request_id, found.write.seq)
-                responses += [done.request_id for done in found.done]
-                responses += [read for read, _ in found.reads]
-                failed += found.reads_failed
+            for output in drain(core):
+                if output.write is not None:
+                    core.persisted(request_id, output.write.seq)
+                responses += [done.request_id for done in output.done]
+                responses += [read for read, _ in output.reads]
+                failed += output.reads_failed
     core.set_disk_space(True)
     for _ in range(3):
-        for found in drain(core):
-            if found.write is not None:
-                core.persisted(300, found.write.seq)
-            responses += [done.request_id for done in found.done]
-            responses += [read for read, _ in found.reads]
-            failed += found.reads_failed
+        for output in drain(core):
+            if output.write is not None:
+                core.persisted(300, output.write.seq)
+            responses += [done.request_id for done in output.done]
+            responses += [read for read, _ in output.reads]
+            failed += output.reads_failed
 
     expected = [request_id for request_id in range(300) if request_id % 5 != 4] + [1000]
     assert sorted(responses + failed) == sorted(expected)

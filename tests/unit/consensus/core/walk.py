@@ -15,7 +15,7 @@ import zlib
 from typing import Any
 
 from waypost._consensus.core.contract import Ballot, Entry, HardState, Ready, SnapshotMeta
-from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, encode
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.messages import CoreMessage
 from waypost._consensus.core.settings import Settings
@@ -25,22 +25,22 @@ from .hosts import Host, over_the_wire
 MS = 1_000_000
 
 
-class Broken(AssertionError):
-    """Something that must never be."""
+class InvariantViolation(AssertionError):
+    """The cluster violated a safety or liveness property."""
 
 
-class Walker(Host):
-    """A host whose applied entries are compared with everybody's."""
+class CheckedHost(Host):
+    """A host that compares its applied entries with those of the other hosts."""
 
-    world: "World"
+    walk: "Walk"
     offset = 0
 
     def on_applied(self, entry: Entry) -> None:
-        self.world.saw_applied(self, entry)
+        self.walk.check_applied(self, entry)
 
 
-class World:
-    """One cluster, one seed."""
+class Walk:
+    """A random walk of one cluster, determined by a seed."""
 
     def __init__(self, engine: str, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -67,34 +67,34 @@ class World:
         hard = HardState(ballot, Ballot(number, 0, 0), first - 1)
         earlier: list[Entry] = []
         if first > 1:
-            earlier = self._earlier(first - 1)
-        self.hosts: dict[int, Walker] = {}
+            earlier = self._earlier_entries(first - 1)
+        self.hosts: dict[int, CheckedHost] = {}
         for nid in nids:
-            host = Walker(nid, self.epoch, engine, self.settings, rng.random, hard)
-            host.world = self
+            host = CheckedHost(nid, self.epoch, engine, self.settings, rng.random, hard)
+            host.walk = self
             host.offset = rng.randrange(10_000) * MS
             host.disk.entries = list(earlier)
             self.hosts[nid] = host
         self.net: list[tuple[int, int, CoreMessage]] = []
         self.cuts: set[tuple[int, int]] = set()
-        self.cuts_at_once = rng.random() < 0.5  # what is under way when a link is cut arrives
-        self.asleep: set[int] = set()
+        self.cuts_on_send = rng.random() < 0.5  # If true, messages in flight survive a cut.
+        self.paused: set[int] = set()
         self.installs: list[tuple[int, int, int, int]] = []  # from, to, index, state
         self.snaps: dict[int, SnapshotMeta] = {}
-        # What is known of the one true log.
-        self.log: dict[int, tuple[int, Ballot, int]] = {}  # index: chain, ballot, token
+        # The committed log, as the first node to apply each entry saw it.
+        self.log: dict[int, tuple[int, Ballot, int]] = {}  # index: chain, ballot, request id
         self.states: dict[int, int] = {0: 0}
-        self.heights: list[tuple[int, int]] = [(self.now, 0)]  # when, highest committed
+        self.commit_times: list[tuple[int, int]] = [(self.now, 0)]  # time, commit index
         self.leaders: dict[Ballot, int] = {}
         self.request_id = 0
-        self.open: dict[int, int] = {}  # tokens of proposals: node
+        self.open: dict[int, int] = {}  # request id of a proposal: node
         self.responses: dict[int, str] = {}
         self.committed_ids: dict[int, int] = {}
-        self.reading: dict[int, tuple[int, int]] = {}  # token: node, floor
+        self.reading: dict[int, tuple[int, int]] = {}  # request id: node, lowest valid index
         self.promised: dict[int, Ballot] = {}
         self.sealed = 0
-        self.rots = 0
-        self.amnesiac = 0
+        self.corruptions = 0
+        self.forgetful_nid = 0
         self.steps = 0
         self.weights = {
             "deliver": 60,
@@ -106,15 +106,15 @@ class World:
             "crash": rng.choice((0, 0.3, 1.5)),
             "restart": 3,
             "cut": rng.choice((0, 0.5, 1)),
-            "mend": 1,
-            "sleep": rng.choice((0, 0.5)),
-            "wake": 1,
+            "reconnect": 1,
+            "pause": rng.choice((0, 0.5)),
+            "resume": 1,
             "snapshot": rng.choice((0, 0.5, 2)),
             "install": 2,
             "transfer": rng.choice((0, 0.3, 1)),
-            "gone": rng.choice((0, 0.3, 1)),
+            "peer_ended": rng.choice((0, 0.3, 1)),
             "space": rng.choice((0, 0, 0.3)),
-            "rot": rng.choice((0, 0, 0.5)),
+            "corrupt": rng.choice((0, 0, 0.5)),
             "seal": rng.choice((0, 0, 0, 0.05)),
             "election": rng.choice((0, 0, 1, 3)),
             "forget": rng.choice((0, 0, 0, 0.3)),
@@ -123,9 +123,7 @@ class World:
         for nid in nids:
             self._boot(nid, may_lead_first=True)
 
-    def _earlier(self, last: int) -> list[Entry]:
-        from waypost._consensus.core.entry import encode
-
+    def _earlier_entries(self, last: int) -> list[Entry]:
         entries: list[Entry] = []
         chain = 0
         for index in range(1, last + 1):
@@ -135,8 +133,8 @@ class World:
             chain = entry.chain
         return entries
 
-    def fail(self, what: str) -> None:
-        raise Broken(what)
+    def fail(self, message: str) -> None:
+        raise InvariantViolation(message)
 
     # Driving
 
@@ -149,73 +147,75 @@ class World:
         host.boot(self.clock(nid), may_lead_first=may_lead_first)
         self._after(host)
 
-    def _after(self, host: Walker) -> None:
+    def _after(self, host: CheckedHost) -> None:
         now = self.clock(host.nid)
         for ready in host.drain(now):
-            self._carry(host, ready)
+            self._process(host, ready)
         self._check(host)
 
-    def _carry(self, host: Walker, ready: Ready) -> None:
+    def _process(self, host: CheckedHost, ready: Ready) -> None:
         for dst, message in ready.send:
             if dst == host.nid:
                 self.fail(f"{dst} sends to itself")
-            if not (self.cuts_at_once and (host.nid, dst) in self.cuts):
+            if not (self.cuts_on_send and (host.nid, dst) in self.cuts):
                 self.net.append((host.nid, dst, over_the_wire(message)))
         for done in ready.done:
             self._completed(host, done.request_id, done.what, done.index)
         for request_id, index in ready.reads:
-            node, floor = self.reading.pop(request_id)
-            if index < floor:
-                self.fail(f"a read at {node} sees {index}, and {floor} was committed before it")
+            node, read_floor = self.reading.pop(request_id)
+            if index < read_floor:
+                self.fail(
+                    f"a read at {node} sees {index}, and {read_floor} was committed before it"
+                )
         for request_id in ready.reads_failed:
             self.reading.pop(request_id)
         for dst, index in ready.send_snapshot:
             if index not in host.snapshots:
-                self.fail(f"{host.nid} is to send a snapshot at {index} that it has not")
+                self.fail(f"{host.nid} must send the snapshot at {index}, but does not have it")
             self.installs.append((host.nid, dst, index, host.snapshots[index]))
         if ready.restore is not None:
-            self.saw_state(host)
+            self.check_state(host)
 
-    def _completed(self, host: Walker, request_id: int, what: str, index: int) -> None:
+    def _completed(self, host: CheckedHost, request_id: int, outcome: str, index: int) -> None:
         if self.open.pop(request_id, 0) != host.nid:
-            self.fail(f"{request_id} was answered twice")
-        self.responses[request_id] = what
-        if what == "committed" and self.log.get(index, (0, None, 0))[2] != request_id:
+            self.fail(f"{request_id} completed twice")
+        self.responses[request_id] = outcome
+        if outcome == "committed" and self.log.get(index, (0, None, 0))[2] != request_id:
             self.fail(f"{request_id} is not at {index}")
-        if what in ("lost", "refused") and request_id in self.committed_ids:
-            self.fail(f"{request_id} is {what}, and stands at {self.committed_ids[request_id]}")
+        if outcome in ("lost", "refused") and request_id in self.committed_ids:
+            self.fail(f"{request_id} is {outcome}, but is at {self.committed_ids[request_id]}")
 
-    def saw_applied(self, host: Walker, entry: Entry) -> None:
-        """A node applied an entry."""
+    def check_applied(self, host: CheckedHost, entry: Entry) -> None:
+        """Check an applied entry against the committed log, and extend the log if it is new."""
         index = entry.index
         request_id = 0
         if len(entry.payload) >= 8:
             request_id = int.from_bytes(bytes(entry.payload[:8]), "big")
-        fact = (entry.chain, entry.ballot, request_id)
+        applied = (entry.chain, entry.ballot, request_id)
         if index not in self.log:
             if self.log and index != max(self.log) + 1:
                 self.fail(f"{index} is committed and {max(self.log)} was the last one")
             if self.sealed and index > self.sealed:
-                self.fail(f"{index} is applied after the Seal at {self.sealed}")
+                self.fail(f"{index} is applied after the seal at {self.sealed}")
             self._check_quorum(entry)
-            self.log[index] = fact
+            self.log[index] = applied
             self.states[index] = host.state
-            self.heights.append((self.now, index))
+            self.commit_times.append((self.now, index))
             if request_id:
                 if request_id in self.committed_ids:
                     self.fail(
-                        f"{request_id} stands at {self.committed_ids[request_id]} and {index}"
+                        f"{request_id} is at both {self.committed_ids[request_id]} and {index}"
                     )
                 if self.responses.get(request_id) in ("lost", "refused"):
                     self.fail(f"{request_id} was {self.responses[request_id]} and is at {index}")
                 self.committed_ids[request_id] = index
             if entry.kind == KIND_SEAL and entry.ballot.epoch == self.epoch.number:
                 self.sealed = index
-        elif self.log[index] != fact:
-            self.fail(f"{host.nid} applies {fact} at {index}, and it was {self.log[index]}")
-        self.saw_state(host)
+        elif self.log[index] != applied:
+            self.fail(f"{host.nid} applies {applied} at {index}, and it was {self.log[index]}")
+        self.check_state(host)
 
-    def saw_state(self, host: Walker) -> None:
+    def check_state(self, host: CheckedHost) -> None:
         if self.states.get(host.applied, host.state) != host.state:
             self.fail(f"{host.nid} has another state at {host.applied}")
 
@@ -226,12 +226,12 @@ class World:
         for host in self.hosts.values():
             disk = host.disk
             has = entry.index <= disk.snap.index or disk.ballot_at(entry.index) == entry.ballot
-            # What was acknowledged and then lost counts: its disk will ask before it votes again.
-            holders += has or host.nid == self.amnesiac
+            # A disk that lost acknowledged entries counts, because it recovers before it votes.
+            holders += has or host.nid == self.forgetful_nid
         if holders <= self.size // 2:
             self.fail(f"{entry.index} of {entry.ballot} is committed and only {holders} hold it")
 
-    def _check(self, host: Walker) -> None:
+    def _check(self, host: CheckedHost) -> None:
         assert host.core is not None
         status = host.core.status
         if status.role == "leader":
@@ -242,18 +242,18 @@ class World:
         if status.fresh:
             if fresh > self.now:
                 self.fail(f"{host.nid} is fresher than now")
-            for when, height in reversed(self.heights):
+            for when, commit in reversed(self.commit_times):
                 if when < fresh:
-                    if height > host.applied:
+                    if commit > host.applied:
                         self.fail(
-                            f"{host.nid} says it is fresh at {fresh} with {host.applied}, and "
-                            f"{height} was committed at {when}"
+                            f"{host.nid} claims to be fresh at {fresh} with {host.applied}, and "
+                            f"{commit} was committed at {when}"
                         )
                     break
 
     # Steps
 
-    def up(self) -> list[Walker]:
+    def up(self) -> list[CheckedHost]:
         return [host for host in self.hosts.values() if host.core is not None]
 
     def step(self) -> None:
@@ -262,23 +262,23 @@ class World:
         name = self.rng.choices(names, list(self.weights.values()))[0]
         getattr(self, f"do_{name}")()
 
-    def awake(self) -> Walker | None:
-        hosts = [host for host in self.up() if host.nid not in self.asleep]
+    def random_running_host(self) -> CheckedHost | None:
+        hosts = [host for host in self.up() if host.nid not in self.paused]
         return self.rng.choice(hosts) if hosts else None
 
     def do_deliver(self) -> None:
         if not self.net:
             self.do_time()
             return
-        near = min(len(self.net), self.rng.choice((1, 3, 30)))
-        position = self.rng.randrange(near)
+        window = min(len(self.net), self.rng.choice((1, 3, 30)))
+        position = self.rng.randrange(window)
         src, dst, message = self.net[position]
         host = self.hosts[dst]
-        if dst in self.asleep:
+        if dst in self.paused:
             return
         if self.rng.random() > 0.05:
             del self.net[position]
-        if host.core is None or (not self.cuts_at_once and (src, dst) in self.cuts):
+        if host.core is None or (not self.cuts_on_send and (src, dst) in self.cuts):
             return
         host.core.receive(self.clock(dst), src, message)
         self._after(host)
@@ -289,7 +289,7 @@ class World:
 
     def do_time(self) -> None:
         choice = self.rng.random()
-        hosts = [host for host in self.up() if host.nid not in self.asleep]
+        hosts = [host for host in self.up() if host.nid not in self.paused]
         if choice < 0.7 and hosts:
             at = min(host.core.deadline - host.offset for host in hosts if host.core)
             self.now = min(max(self.now, at), self.now + 400 * MS)
@@ -301,20 +301,20 @@ class World:
                 self._after(host)
 
     def do_election(self) -> None:
-        """One node's clock runs ahead: it stands for election."""
-        host = self.awake()
+        """Advance one node's clock until it starts an election."""
+        host = self.random_running_host()
         if host is None or host.core is None or host.core.status.role == "leader":
             return
         ahead = max(0, host.core.deadline - self.clock(host.nid))
         if ahead >= 400 * MS:
             return
         host.offset += ahead
-        self.heights = [(self.now, self.heights[-1][1])]
+        self.commit_times = [(self.now, self.commit_times[-1][1])]
         host.tick(self.clock(host.nid))
         self._after(host)
 
     def do_isolate(self) -> None:
-        """A leader hears nobody, or one of the others, and its clock stands almost still."""
+        """Disconnect a leader from all peers, or from all but one."""
         leaders = [host for host in self.up() if host.core and host.core.status.role == "leader"]
         if leaders:
             a = self.rng.choice(leaders).nid
@@ -326,15 +326,19 @@ class World:
                 self.do_election()
 
     def do_persist(self) -> None:
-        hosts = [host for host in self.up() if host.flying]
+        hosts = [host for host in self.up() if host.pending_writes]
         if hosts:
             host = self.rng.choice(hosts)
-            host.persist(self.clock(host.nid), self.rng.randint(1, len(host.flying)))
+            host.persist(self.clock(host.nid), self.rng.randint(1, len(host.pending_writes)))
             self._after(host)
 
     def do_propose(self) -> None:
         leaders = [host for host in self.up() if host.core and host.core.status.role == "leader"]
-        host = self.rng.choice(leaders) if leaders and self.rng.random() < 0.9 else self.awake()
+        host = (
+            self.rng.choice(leaders)
+            if leaders and self.rng.random() < 0.9
+            else self.random_running_host()
+        )
         if host is None or host.core is None:
             return
         for _ in range(self.rng.choice((1, 1, 3))):
@@ -347,7 +351,11 @@ class World:
 
     def do_read(self) -> None:
         leaders = [host for host in self.up() if host.core and host.core.status.role == "leader"]
-        host = self.rng.choice(leaders) if leaders and self.rng.random() < 0.6 else self.awake()
+        host = (
+            self.rng.choice(leaders)
+            if leaders and self.rng.random() < 0.6
+            else self.random_running_host()
+        )
         if host is not None and host.core is not None:
             self.request_id += 1
             self.reading[self.request_id] = (host.nid, max(self.log, default=0))
@@ -356,12 +364,12 @@ class World:
                 self._after(host)
 
     def do_crash(self) -> None:
-        host = self.awake()
+        host = self.random_running_host()
         if host is not None:
             self.crash(host)
 
-    def crash(self, host: Walker) -> None:
-        host.crash(self.rng.randint(0, len(host.flying)))
+    def crash(self, host: CheckedHost) -> None:
+        host.crash(self.rng.randint(0, len(host.pending_writes)))
         for request_id in [request_id for request_id, nid in self.open.items() if nid == host.nid]:
             del self.open[request_id]
         for request_id in [
@@ -380,27 +388,27 @@ class World:
             self.cuts.add((a, b))
             if self.rng.random() < 0.7:
                 self.cuts.add((b, a))
-        if self.rng.random() < 0.2:  # alone
+        if self.rng.random() < 0.2:  # Isolate the node completely.
             for b in self.members:
                 if a != b:
                     self.cuts |= {(a, b), (b, a)}
 
-    def do_mend(self) -> None:
+    def do_reconnect(self) -> None:
         if self.cuts:
             self.cuts.discard(self.rng.choice(sorted(self.cuts)))
             if self.rng.random() < 0.3:
                 self.cuts.clear()
 
-    def do_sleep(self) -> None:
-        if len(self.asleep) < 2:
-            self.asleep.add(self.rng.choice(self.members))
+    def do_pause(self) -> None:
+        if len(self.paused) < 2:
+            self.paused.add(self.rng.choice(self.members))
 
-    def do_wake(self) -> None:
-        if self.asleep:
-            self.asleep.discard(self.rng.choice(sorted(self.asleep)))
+    def do_resume(self) -> None:
+        if self.paused:
+            self.paused.discard(self.rng.choice(sorted(self.paused)))
 
     def do_snapshot(self) -> None:
-        host = self.awake()
+        host = self.random_running_host()
         if host is not None and (snap := host.snapshot()) is not None:
             known = self.snaps.setdefault(snap.index, snap)
             if known != snap:
@@ -424,26 +432,26 @@ class World:
             self._after(sender)
 
     def do_transfer(self) -> None:
-        host = self.awake()
+        host = self.random_running_host()
         if host is not None and host.core is not None:
             host.core.transfer(self.clock(host.nid), self.rng.choice(self.members))
             self._after(host)
 
-    def do_gone(self) -> None:
-        """Somebody takes another for ended, rightly or not."""
-        host = self.awake()
+    def do_peer_ended(self) -> None:
+        """Report to a node that a peer's process has ended, which may be false."""
+        host = self.random_running_host()
         if host is not None and host.core is not None:
             host.core.peer_ended(self.clock(host.nid), self.rng.choice(self.members))
             self._after(host)
 
     def do_space(self) -> None:
-        host = self.awake()
+        host = self.random_running_host()
         if host is not None and host.core is not None:
             host.core.set_disk_space(self.rng.random() < 0.6)
             self._after(host)
 
     def do_seal(self) -> None:
-        host = self.awake()
+        host = self.random_running_host()
         if host is not None and host.core is not None:
             self.request_id += 1
             self.open[self.request_id] = host.nid
@@ -451,9 +459,9 @@ class World:
             host.core.seal(self.clock(host.nid), payload, self.request_id)
             self._after(host)
 
-    def do_rot(self) -> None:
-        """Entries of one disk rot, as long as every one is whole on all the others."""
-        if self.size < 3 or self.rots >= 3 or self.amnesiac:
+    def do_corrupt(self) -> None:
+        """Corrupt entries, always on the same disk so that the others can repair them."""
+        if self.size < 3 or self.corruptions >= 3 or self.forgetful_nid:
             return
         host = self.hosts[self.members[0]]
         disk = host.disk
@@ -461,21 +469,21 @@ class World:
         if entries:
             if host.core is not None:
                 self.crash(host)
-            self.rots += 1
+            self.corruptions += 1
             low = self.rng.choice(entries)
-            disk.rotten |= {
+            disk.corrupt |= {
                 index for index in range(low, low + self.rng.randint(1, 4)) if index <= disk.last
             }
 
     def do_forget(self) -> None:
-        """A disk loses the end of what was durable, and knows that it may have."""
-        if self.size < 3 or self.amnesiac or self.rots:
+        """Drop the end of one disk's durable log, and mark the disk as suspect."""
+        if self.size < 3 or self.forgetful_nid or self.corruptions:
             return
         host = self.hosts[self.members[-1]]
         if host.core is not None:
             self.crash(host)
         disk = host.disk
-        self.amnesiac = host.nid
+        self.forgetful_nid = host.nid
         keep = self.rng.randint(max(disk.snap.index + 1, disk.first), disk.last + 1)
         del disk.entries[keep - disk.first :]
         first = self.epoch.first_leader
@@ -485,12 +493,12 @@ class World:
             hard = HardState(ballot, Ballot(self.epoch.number, 0, 0), hard.commit)
         disk.hard = HardState(hard.promised, hard.accepted, min(hard.commit, disk.last), True)
 
-    # The end
+    # The final liveness check
 
     def heal(self) -> None:
-        """Nothing fails any more: everything must come to an end within some time."""
+        """Remove all faults, and check that the cluster converges in bounded time."""
         self.cuts.clear()
-        self.asleep.clear()
+        self.paused.clear()
         for host in self.hosts.values():
             if host.core is None:
                 self._boot(host.nid)
@@ -502,7 +510,7 @@ class World:
         while self.now < end:
             self._settle()
             if self.now > half:
-                # A rotten tail that no other log has goes when something takes its place.
+                # A corrupt tail that no other log has is only removed by a new entry.
                 half = end
                 for host in self.up():
                     assert host.core is not None
@@ -511,7 +519,7 @@ class World:
                     payload = self.request_id.to_bytes(8, "big")
                     host.core.propose(self.clock(host.nid), payload, self.request_id)
                     self._after(host)
-            if self._is_quiet():
+            if self._has_converged():
                 break
             hosts = self.up()
             at = min(host.core.deadline - host.offset for host in hosts if host.core)
@@ -528,7 +536,7 @@ class World:
 
     def _settle(self) -> None:
         for _ in range(2000):
-            if not self.net and not self.installs and not any(h.flying for h in self.up()):
+            if not self.net and not self.installs and not any(h.pending_writes for h in self.up()):
                 return
             net, self.net = self.net, []
             for src, dst, message in net:
@@ -548,18 +556,16 @@ class World:
                 sender.core.snapshot_sent(self.clock(src), dst, index, True)
                 self._after(sender)
             for host in self.up():
-                if host.flying:
-                    host.persist(self.clock(host.nid), len(host.flying))
+                if host.pending_writes:
+                    host.persist(self.clock(host.nid), len(host.pending_writes))
                     self._after(host)
-        self.fail(f"they talk without end: {[str(each)[:200] for each in self.net[:8]]}")
+        self.fail(f"the messages never stop: {[str(each)[:200] for each in self.net[:8]]}")
 
-    def _is_quiet(self) -> bool:
+    def _has_converged(self) -> bool:
         statuses = [host.core.status for host in self.hosts.values() if host.core]
         leaders = [status for status in statuses if status.role == "leader"]
         if len(leaders) != 1 or self.open or self.reading:
             return False
-        if not self.sealed and len(self.log) == 0 and not self.committed_ids:
-            pass
         if any(status.role not in ("leader", "follower") for status in statuses):
             return False
         lasts = {(status.last, status.commit, status.durable) for status in statuses}
@@ -568,13 +574,13 @@ class World:
         return self.sealed > 0 or statuses[0].last == statuses[0].commit
 
 
-def run(engine: str, seed: int, steps: int) -> World:
-    """One walk; raises what it finds."""
-    world = World(engine, seed)
+def run(engine: str, seed: int, steps: int) -> Walk:
+    """Run one walk, and raise InvariantViolation if a check fails."""
+    walk = Walk(engine, seed)
     for _ in range(steps):
-        world.step()
-    world.heal()
-    return world
+        walk.step()
+    walk.heal()
+    return walk
 
 
 def main() -> None:
@@ -586,31 +592,31 @@ def main() -> None:
     parser.add_argument("--from", dest="start", type=int, default=0)
     options = parser.parse_args()
     if options.seed is not None:
-        world = run(options.engine, options.seed, options.steps or steps_of(options.seed))
-        print(f"seed {options.seed}: {len(world.log)} entries, {len(world.leaders)} leaders")
+        walk = run(options.engine, options.seed, options.steps or steps_of(options.seed))
+        print(f"seed {options.seed}: {len(walk.log)} entries, {len(walk.leaders)} leaders")
         return
     end = time.monotonic() + options.seconds
     seed = options.start
     totals: dict[str, Any] = {"walks": 0, "entries": 0, "leaders": 0, "steps": 0, "bad": 0}
     while time.monotonic() < end:
         try:
-            world = run(options.engine, seed, options.steps or steps_of(seed))
-        except Exception as error:  # the seed is what counts
+            walk = run(options.engine, seed, options.steps or steps_of(seed))
+        except Exception as error:  # Report the seed of any failure.
             totals["bad"] += 1
             print(f"seed {seed}: {type(error).__name__}: {str(error)[:300]}", flush=True)
             if totals["bad"] >= 10:
                 break
         else:
-            totals["entries"] += len(world.log)
-            totals["leaders"] += len(world.leaders)
-            totals["steps"] += world.steps
+            totals["entries"] += len(walk.log)
+            totals["leaders"] += len(walk.leaders)
+            totals["steps"] += walk.steps
         totals["walks"] += 1
         seed += 1
     print(totals)
 
 
 def steps_of(seed: int) -> int:
-    """Mostly short, some long."""
+    """Return the length of a seed's walk. Most walks are short."""
     return (200, 600, 600, 1500)[zlib.crc32(str(seed).encode()) % 4]
 
 

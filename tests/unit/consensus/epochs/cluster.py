@@ -11,7 +11,6 @@ from collections.abc import Callable
 from waypost._consensus.core.contract import (
     FOREVER,
     KIND_SEAL,
-    NO_SNAPSHOT,
     Ballot,
     Boot,
     Core,
@@ -37,7 +36,7 @@ MS = 1_000_000
 
 
 class Disk:
-    """What is durable, and what is queued."""
+    """The durable state and the queued writes of one node."""
 
     def __init__(self) -> None:
         self.boot = Boot()
@@ -45,7 +44,7 @@ class Disk:
         self.snapshots: dict[int, tuple[SnapshotMeta, Epoch, tuple[bytes, ...]]] = {}
 
     def sync(self, count: int | None = None) -> int:
-        """Make queued writes durable; returns the number of the last one."""
+        """Make queued writes durable, and return the number of the last one."""
         count = len(self.queue) if count is None else count
         seq = 0
         for write in self.queue[:count]:
@@ -56,7 +55,7 @@ class Disk:
 
 
 def after_write(boot: Boot, write: Write) -> Boot:
-    """What is on disk after one more write."""
+    """Return the disk's state after a write."""
     entries, snap, hard = list(boot.entries), boot.snap, boot.hard
     epoch, left = boot.epoch, boot.left
     if write.left is not None:
@@ -81,7 +80,7 @@ def after_write(boot: Boot, write: Write) -> Boot:
 
 
 class Node:
-    """A member, its disk, and what it gave to its state machine."""
+    """A member with its disk and the entries that it has applied."""
 
     def __init__(self, cluster: "Cluster", nid: Nid) -> None:
         self.cluster = cluster
@@ -120,13 +119,13 @@ class Node:
         return self.member.status
 
     def crash(self, retained: int) -> None:
-        """The power goes: the first ``kept`` of the queued writes survive."""
+        """Lose power. Only the first ``retained`` queued writes reach the disk."""
         self.disk.sync(retained)
         self.disk.queue.clear()
         self.is_up = False
 
     def drain(self) -> None:
-        """Do what the member asks for."""
+        """Process the member's steps until there are none."""
         cluster = self.cluster
         while (step := self.member.ready()) is not None:
             if step.restore is not None:
@@ -146,7 +145,7 @@ class Node:
                 if done.what == "committed":
                     cluster.acknowledged(self, done)
             for request_id, index in step.reads:
-                assert index <= len(self.applied), "a read was confirmed above what is applied"
+                assert index <= len(self.applied), "a read was confirmed above the applied index"
                 self.reads[request_id] = index
                 cluster.read_served(request_id, index)
             self.reads_failed.update(step.reads_failed)
@@ -158,19 +157,19 @@ class Node:
         cluster.external_logs.request(self)
 
     def _apply(self, entry: Entry) -> None:
-        assert entry.index == len(self.applied) + 1, "entries come in order, each once"
+        assert entry.index == len(self.applied) + 1, "an entry was skipped or repeated"
         self.applied.append(entry.frame)
         self.cluster.committed(self, entry)
 
     def sync(self, count: int | None = None) -> None:
-        """Queued writes become durable, and the member hears of it."""
+        """Make queued writes durable, and notify the member."""
         seq = self.disk.sync(count)
         if seq:
             self.member.persisted(self.cluster.now, seq)
         self.drain()
 
     def snapshot(self) -> None:
-        """Take a snapshot of what is applied, if all of that is durable."""
+        """Snapshot the applied entries if they are all durable."""
         index = len(self.applied)
         if index > self.status.durable or index <= self.disk.boot.snap.index:
             return
@@ -181,22 +180,21 @@ class Node:
 
 
 class ExternalLogs:
-    """External logs, one for each such epoch; each of its members speaks with it.
+    """One simulated external log for each epoch that uses the external engine.
 
-    What is asked arrives one at a time, in each node's order, and what is told too; a network of
-    ours that is cut changes nothing for it.
+    Each node's requests and responses arrive in order. Partitions between nodes do not affect them.
     """
 
     def __init__(self, cluster: "Cluster") -> None:
         self.cluster = cluster
         self.logs: dict[tuple[int, Ballot], list[tuple[int, bytes, ExternalCore | None, int]]] = {}
-        self.parts: dict[Nid, tuple[Epoch, ExternalCore]] = {}
+        self.cores: dict[Nid, tuple[Epoch, ExternalCore]] = {}
         self.requests: dict[Nid, list[tuple[Epoch, ExternalCore, ExternalRequest]]] = {}
         self.reads: list[tuple[Nid, ExternalCore, int, int]] = []
 
     def make(self, nid: Nid, epoch: Epoch, boot: Boot) -> ExternalCore:
         core = ExternalCore(nid, epoch, boot, now=self.cluster.now, settings=LAN)
-        self.parts[nid] = epoch, core
+        self.cores[nid] = epoch, core
         self.logs.setdefault((epoch.number, epoch.seal_ballot), [])
         return core
 
@@ -205,14 +203,14 @@ class ExternalLogs:
         return node.is_up and node.member._log.core is core
 
     def request(self, node: Node) -> None:
-        """A node has said what it wants."""
-        if node.nid in self.parts:
-            epoch, core = self.parts[node.nid]
+        """Queue the new requests of a node's core."""
+        if node.nid in self.cores:
+            epoch, core = self.cores[node.nid]
             requests = self.requests.setdefault(node.nid, [])
             requests += [(epoch, core, request) for request in core.take_requests()]
 
     def put(self, nid: Nid) -> bool:
-        """What a node asked for first arrives."""
+        """Execute a node's oldest request. Return False if there is none."""
         if not self.requests.get(nid):
             return False
         epoch, core, request = self.requests[nid].pop(0)
@@ -227,10 +225,10 @@ class ExternalLogs:
         return True
 
     def deliver_external(self, nid: Nid) -> bool:
-        """A node hears of the next entry, or that it has heard enough for a read."""
-        if nid not in self.parts or not self._is_current(nid, self.parts[nid][1]):
+        """Deliver a read confirmation or the next entry. Return False if there is neither."""
+        if nid not in self.cores or not self._is_current(nid, self.cores[nid][1]):
             return False
-        epoch, core = self.parts[nid]
+        epoch, core = self.cores[nid]
         now = self.cluster.now
         for position, (requester, reader, number, index) in enumerate(self.reads):
             if requester == nid and reader is core and core.last >= index:
@@ -253,12 +251,12 @@ class ExternalLogs:
         node.drain()
 
     def act(self) -> bool:
-        """Let one thing happen that is due; False when nothing is."""
-        return any(self.put(nid) or self.deliver_external(nid) for nid in list(self.parts))
+        """Process one pending event. Return False if there is none."""
+        return any(self.put(nid) or self.deliver_external(nid) for nid in list(self.cores))
 
 
 class Cluster:
-    """See the module."""
+    """Members on a simulated network, with checks that they share one log."""
 
     def __init__(
         self,
@@ -269,13 +267,13 @@ class Cluster:
         self.now: Ns = 0
         self.nodes: dict[Nid, Node] = {}
         self.sent: list[tuple[Nid, Nid, PeerMessage]] = []
-        """All that was ever said."""
-        self.wires: list[tuple[Nid, Nid, bytes]] = []
-        self.snapshots_under_way: list[tuple[Nid, Nid, int]] = []
+        """Every message that was sent."""
+        self.in_flight: list[tuple[Nid, Nid, bytes]] = []
+        self.snapshots_in_flight: list[tuple[Nid, Nid, int]] = []
         self.log: list[bytes] = []
-        """What was committed, as anyone saw it first."""
+        """The committed frames, as the first node to apply each one saw it."""
         self.kinds: list[tuple[int, int]] = []
-        """Kind and epoch of each entry of the log."""
+        """The kind and epoch of each committed entry."""
         self.acked: dict[RequestId, int] = {}
         self.reads_begun: dict[RequestId, int] = {}
         self.cut: set[frozenset[Nid]] = set()
@@ -297,50 +295,48 @@ class Cluster:
         self._last_request_id += 1
         return self._last_request_id
 
-    # What is always to be true
+    # Invariants
 
     def committed(self, node: Node, entry: Entry) -> None:
         index = entry.index
         if index <= len(self.log):
             assert self.log[index - 1] == entry.frame, f"two entries at {index}"
             return
-        assert index == len(self.log) + 1, f"a hole before {index}"
+        assert index == len(self.log) + 1, f"a gap before {index}"
         epoch, before = entry.ballot.epoch, self.kinds[-1] if self.kinds else (0, 0)
         if before[0] == KIND_SEAL:
-            assert epoch == before[1] + 1, f"entry {index} after the Seal of its epoch"
+            assert epoch == before[1] + 1, f"entry {index} after the seal of its epoch"
         elif before[1]:
-            assert epoch == before[1], f"entry {index} is of an epoch that has not begun"
+            assert epoch == before[1], f"entry {index} belongs to an epoch that has not started"
         self.log.append(entry.frame)
         self.kinds.append((entry.kind, epoch))
 
     def acknowledged(self, node: Node, done: Done) -> None:
-        assert 0 < done.index <= len(self.log), "acknowledged, and nobody applied it"
+        assert 0 < done.index <= len(self.log), "no node has applied the acknowledged entry"
         self.acked[done.request_id] = done.index
 
     def read_served(self, request_id: RequestId, index: int) -> None:
-        assert index >= self.reads_begun[request_id], (
-            "a read missed what was acknowledged before it"
-        )
+        assert index >= self.reads_begun[request_id], "a read missed an acknowledged write"
 
     # The network
 
     def send(self, src: Nid, to: Nid, message: PeerMessage) -> None:
         self.sent.append((src, to, message))
         if to in self.nodes:
-            self.wires.append((src, to, encode_message(message)))
+            self.in_flight.append((src, to, encode_message(message)))
 
     def deliver(self, position: int = 0, *, keep: bool = False) -> None:
-        src, to, data = self.wires[position] if keep else self.wires.pop(position)
+        src, to, data = self.in_flight[position] if keep else self.in_flight.pop(position)
         node = self.nodes[to]
         if node.is_up and frozenset((src, to)) not in self.cut:
             node.member.receive(self.now, src, decode_message(data))
             node.drain()
 
     def send_snapshot(self, node: Node, to: Nid, index: int) -> None:
-        self.snapshots_under_way.append((node.nid, to, index))
+        self.snapshots_in_flight.append((node.nid, to, index))
 
     def deliver_snapshot(self, position: int = 0) -> None:
-        src, to, index = self.snapshots_under_way.pop(position)
+        src, to, index = self.snapshots_in_flight.pop(position)
         sender, receiver = self.nodes[src], self.nodes[to]
         ok = sender.is_up and receiver.is_up and frozenset((src, to)) not in self.cut
         if ok:
@@ -362,14 +358,14 @@ class Cluster:
             node.drain()
 
     def run(self, ms: int, *, until: Callable[[], bool] | None = None) -> None:
-        """Let everything happen, without faults, for a while."""
+        """Run without faults for ``ms`` of virtual time, or until the condition is true."""
         end = self.now + ms * MS
         for node in self.up():
             node.drain()
-        is_there = until if until is not None else lambda: False
-        while self.now < end and not is_there():
+        is_done = until if until is not None else lambda: False
+        while self.now < end and not is_done():
             while self._act():
-                if is_there():
+                if is_done():
                     return
             deadlines = [node.member.deadline for node in self.up()]
             due = max(min(deadlines, default=FOREVER), self.now + MS)
@@ -378,10 +374,10 @@ class Cluster:
                 self.tick(node)
 
     def _act(self) -> bool:
-        """Let one thing happen that is due; False when nothing is."""
-        if self.wires:
+        """Process one pending event. Return False if there is none."""
+        if self.in_flight:
             self.deliver()
-        elif self.snapshots_under_way:
+        elif self.snapshots_in_flight:
             self.deliver_snapshot()
         elif self.external_logs.act():
             pass
@@ -398,15 +394,15 @@ class Cluster:
     # Clients
 
     def cut_off(self, nid: Nid, *but: Nid) -> None:
-        """Cut a node off from all others, or from all but some."""
+        """Disconnect a node from all others except those in ``but``."""
         self.cut |= {frozenset((nid, other)) for other in self.nodes if other not in (nid, *but)}
 
     def payloads(self) -> list[bytes]:
-        """What was committed."""
+        """Return the payloads of the committed entries."""
         return [bytes(parse(frame).payload) for frame in self.log]
 
-    def found(self, engine: str, *nids: Nid, first_leader: Nid = 0) -> None:
-        """Begin: the first epoch is told to its members."""
+    def bootstrap(self, engine: str, *nids: Nid, first_leader: Nid = 0) -> None:
+        """Start the first epoch on its members."""
         epoch = Epoch(LINEAGE, 1, engine, members(*nids), 1, first_leader or nids[0])
         for nid in nids:
             self.nodes[nid].member.begin_epoch(self.now, epoch)
@@ -434,7 +430,7 @@ class Cluster:
         return request_id
 
     def leader(self) -> Nid:
-        """Who leads the newest epoch that anybody leads; 0: nobody."""
+        """Return the leader with the highest ballot, or 0 if there is none."""
         leading = [
             (node.status.ballot, node.nid) for node in self.up() if node.status.role == "leader"
         ]
@@ -442,8 +438,5 @@ class Cluster:
 
 
 def members(*nids: Nid) -> dict[Nid, Peer]:
-    """Who votes, with names and addresses."""
+    """Return a member list with generated names and addresses."""
     return {nid: Peer(f"n{nid}", f"10.0.0.{nid}:8300") for nid in nids}
-
-
-__all__ = ["LINEAGE", "MS", "NO_SNAPSHOT", "Cluster", "Disk", "Node", "members"]

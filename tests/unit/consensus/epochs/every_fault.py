@@ -28,66 +28,67 @@ FAULTS: list[Fault] = [
 
 
 class Scenario(Walk):
-    """Three nodes, two epochs; ``faults`` says what goes wrong before which step."""
+    """An epoch change on three nodes. ``faults`` maps a step to the fault that precedes it."""
 
-    def __init__(self, faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
+    def __init__(
+        self, faults: dict[int, Fault], old: str, new: str, new_members: Sequence[Nid]
+    ) -> None:
         super().__init__(7)
         self.faults = faults
         self.cluster = cluster = Cluster(7, make_core)
         cluster.add(1, 2, 3)
-        cluster.found(old, 1, 2, 3, first_leader=1)
+        cluster.bootstrap(old, 1, 2, 3, first_leader=1)
         cluster.run(40)
-        self.begin = len(cluster.log)
         cluster.append(1, b"long before")
         cluster.run(100)
         cluster.append(1, b"before")
-        cluster.change(1, new, *named, first_leader=named[0])
+        cluster.change(1, new, *new_members, first_leader=new_members[0])
         cluster.append(1, b"held")
 
     def play(self) -> None:
-        """Go on, one event after the other, with the faults; then heal, and look."""
+        """Run the steps with their faults, then heal the cluster and check for progress."""
         for step in range(STEPS):
             if step in self.faults:
-                self.happen(*self.faults[step])
+                self.inject(*self.faults[step])
             if not self.act():
                 self.cluster.now += 40 * MS
                 for node in self.cluster.up():
                     self.cluster.tick(node)
-            self.look()
-        self.heal_and_live()
+            self.check_invariants()
+        self.heal_and_check_progress()
 
     def act(self) -> bool:
-        """Disks first, so that there is something between any two messages."""
+        """Process one event. Disk writes go first, so that they interleave with the messages."""
         for node in self.cluster.up():
             if node.disk.queue:
                 node.sync(1)
                 return True
-        if self.cluster.wires:
+        if self.cluster.in_flight:
             self.cluster.deliver()
             return True
         return False
 
-    def happen(self, what: str, nid: Nid) -> None:
+    def inject(self, fault: str, nid: Nid) -> None:
         cluster = self.cluster
-        if what in ("lose", "delay"):
-            if cluster.wires:
-                wire = cluster.wires.pop(0)
-                cluster.wires += [wire] if what == "delay" else []
-        elif what == "cut":
+        if fault in ("lose", "delay"):
+            if cluster.in_flight:
+                message = cluster.in_flight.pop(0)
+                cluster.in_flight += [message] if fault == "delay" else []
+        elif fault == "cut":
             cluster.cut_off(nid)
         elif cluster.nodes[nid].is_up:
-            cluster.nodes[nid].crash(0 if what == "die" else len(cluster.nodes[nid].disk.queue))
-            if what == "crash":
+            cluster.nodes[nid].crash(0 if fault == "die" else len(cluster.nodes[nid].disk.queue))
+            if fault == "crash":
                 cluster.nodes[nid].start()
                 cluster.nodes[nid].drain()
 
 
-def play(faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
-    scenario = Scenario(faults, old, new, named)
+def play(faults: dict[int, Fault], old: str, new: str, new_members: Sequence[Nid]) -> None:
+    scenario = Scenario(faults, old, new, new_members)
     try:
         scenario.play()
     except BaseException as error:
-        raise AssertionError(f"{old} to {new} of {named} with {faults}") from error
+        raise AssertionError(f"{old} to {new} of {new_members} with {faults}") from error
 
 
 CHANGES = [
@@ -99,7 +100,7 @@ CHANGES = [
 
 
 def pairs(part: int, parts: int) -> Iterator[dict[int, Fault]]:
-    """All pairs of faults at two steps, or a part of them."""
+    """Yield one in ``parts`` of all pairs of faults at two steps, starting with ``part``."""
     every = (
         {first: one, second: other}
         for first in range(STEPS)
@@ -114,9 +115,9 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--one-in", type=int, default=1, metavar="N")
     args = parser.parse_args()
-    for old, new, named in CHANGES:
+    for old, new, new_members in CHANGES:
         tried = 0
         for faults in pairs(0, args.one_in):
-            play(faults, old, new, named)
+            play(faults, old, new, new_members)
             tried += 1
-        print(f"{old} to {new} of {named}: {tried} pairs of faults", flush=True)
+        print(f"{old} to {new} of {new_members}: {tried} pairs of faults", flush=True)

@@ -8,34 +8,30 @@ from tests.unit.consensus.epochs.every_fault import CHANGES, FAULTS, STEPS, pair
 from waypost._consensus.core.contract import Nid
 
 ONE_IN = 251
-"""Of the pairs; prime, so that no kind of fault and no step is left out by the stride."""
+"""The sampling stride. It is prime, so that the sample includes every fault and every step."""
 
 
-def test_a_fault_at_each_step_of_a_change_breaks_nothing() -> None:
+def test_change_survives_a_fault_at_each_step() -> None:
     for step in range(STEPS):
         play({step: FAULTS[step % len(FAULTS)]}, *CHANGES[0])
 
 
 @pytest.mark.prove
-@pytest.mark.parametrize(("old", "new", "named"), CHANGES)
-def test_one_fault_at_any_step_of_a_change_breaks_nothing(
-    old: str, new: str, named: Sequence[Nid]
-) -> None:
+@pytest.mark.parametrize(("old", "new", "new_members"), CHANGES)
+def test_change_survives_every_single_fault(old: str, new: str, new_members: Sequence[Nid]) -> None:
     for step in range(STEPS):
         for fault in FAULTS:
-            play({step: fault}, old, new, named)
+            play({step: fault}, old, new, new_members)
 
 
 @pytest.mark.prove
-@pytest.mark.parametrize(("old", "new", "named"), CHANGES)
-def test_two_faults_at_two_steps_of_a_change_break_nothing(
-    old: str, new: str, named: Sequence[Nid]
-) -> None:
+@pytest.mark.parametrize(("old", "new", "new_members"), CHANGES)
+def test_change_survives_pairs_of_faults(old: str, new: str, new_members: Sequence[Nid]) -> None:
     for faults in pairs(0, ONE_IN):
-        play(faults, old, new, named)
+        play(faults, old, new, new_members)
 
 
-def test_the_sample_of_pairs_has_every_fault_at_every_step() -> None:
+def test_sample_of_pairs_covers_every_fault_and_step() -> None:
     tried = {each for faults in pairs(0, ONE_IN) for each in faults.items()}
 
     assert {step for step, _ in tried} == set(range(STEPS))

@@ -4,51 +4,49 @@ import msgspec
 import pytest
 
 from tests.unit.consensus.epochs.cluster import Cluster
-from tests.unit.consensus.epochs.walk import clustered
+from tests.unit.consensus.epochs.walk import running_cluster
 from waypost._consensus.core.contract import KIND_SEAL, HardState, Nid
 from waypost._consensus.epochs.peer_messages import InEpoch
 from waypost.errors import Invalid, Unavailable
 
 
-def spoken(cluster: Cluster, src: Nid, number: int) -> int:
-    """How often a node's core spoke in an epoch."""
+def messages_sent(cluster: Cluster, src: Nid, number: int) -> int:
+    """Count the messages that a node's core sent in an epoch."""
     return sum(
         sender == src and isinstance(message, InEpoch) and message.message.ballot.epoch == number
         for sender, _, message in cluster.sent
     )
 
 
-def is_at(cluster: Cluster, nid: Nid, number: int) -> bool:
+def has_started(cluster: Cluster, nid: Nid, number: int) -> bool:
     status = cluster.nodes[nid].status
     return status.epoch.number == number and status.started
 
 
 def makes_progress(cluster: Cluster, number: int, payload: bytes = b"alive") -> Nid:
-    """The epoch gets a leader, and commits; returns who leads."""
+    """Check that an epoch elects a leader and commits an entry. Return the leader."""
 
     def leads() -> bool:
         leader = cluster.leader()
-        return leader != 0 and is_at(cluster, leader, number)
+        return leader != 0 and has_started(cluster, leader, number)
 
     cluster.run(5_000, until=leads)
     leader = cluster.leader()
-    assert is_at(cluster, leader, number)
+    assert has_started(cluster, leader, number)
     request_id = cluster.append(leader, payload)
     cluster.run(1_000)
     assert cluster.nodes[leader].done[request_id].what == "committed"
     return leader
 
 
-def all_hold_the_log(cluster: Cluster) -> None:
+def assert_logs_match(cluster: Cluster) -> None:
     for node in cluster.up():
         assert node.applied == cluster.log, f"node {node.nid}"
 
 
 @pytest.mark.parametrize(("old", "new"), [("raft", "paxos"), ("paxos", "raft")])
-def test_batches_that_come_while_the_seal_is_on_its_way_are_answered_in_the_next_epoch(
-    old: str, new: str
-) -> None:
-    cluster = clustered(old, 1, 2, 3)
+def test_proposals_during_a_seal_commit_in_the_next_epoch(old: str, new: str) -> None:
+    cluster = running_cluster(old, 1, 2, 3)
     cluster.append(1, b"long before")
     cluster.run(100)
     before = cluster.append(1, b"before")
@@ -58,38 +56,38 @@ def test_batches_that_come_while_the_seal_is_on_its_way_are_answered_in_the_next
     assert len(cluster.nodes[1].done) == 1
     begun = cluster.now
     cluster.run(500, until=lambda: held[-1] in cluster.nodes[1].done)
-    assert cluster.now - begun < 20_000_000, "no election was waited for"
+    assert cluster.now - begun < 20_000_000, "the handover waited for an election"
     done = cluster.nodes[1].done
     assert [done[request_id].what for request_id in (before, change, *held)] == ["committed"] * 5
     assert done[before].index < done[change].index < done[held[0]].index
     cluster.run(100)
     assert read in cluster.nodes[1].reads
     assert cluster.nodes[1].status.ballot.round == 1
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
 
 
-def test_no_message_of_an_epoch_leaves_its_first_leader_before_the_start_is_durable() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_first_leader_sends_nothing_until_its_epoch_is_durable() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.change(1, "paxos", 1, 2, 3, first_leader=1)
     cluster.append(1, b"held")
-    cluster.run(500, until=lambda: is_at(cluster, 1, 2))
+    cluster.run(500, until=lambda: has_started(cluster, 1, 2))
     one = cluster.nodes[1]
     assert one.status.role == "leader"
     assert any(write.epoch for write in one.disk.queue)
-    assert spoken(cluster, 1, 2) == 0
+    assert messages_sent(cluster, 1, 2) == 0
 
     one.crash(0)
     cluster.run(20)
     one.start()
     makes_progress(cluster, 2)
     cluster.run(500)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
 
 
-def test_a_first_leader_does_not_lead_its_first_ballot_again_after_a_restart() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_restarted_first_leader_does_not_reuse_its_ballot() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.change(1, "paxos", 1, 2, 3, first_leader=1)
-    cluster.run(500, until=lambda: is_at(cluster, 1, 2))
+    cluster.run(500, until=lambda: has_started(cluster, 1, 2))
     one = cluster.nodes[1]
     one.crash(len(one.disk.queue))
     one.start()
@@ -100,29 +98,29 @@ def test_a_first_leader_does_not_lead_its_first_ballot_again_after_a_restart() -
 
 @pytest.mark.parametrize(("old", "new"), [("raft", "paxos"), ("paxos", "raft")])
 def test_first_leader_is_notified_of_its_epoch_without_a_timeout(old: str, new: str) -> None:
-    cluster = clustered(old, 1, 2, 3)
+    cluster = running_cluster(old, 1, 2, 3)
     cluster.run(200)
     change = cluster.change(1, new, 1, 2, 3, first_leader=2)
     cluster.run(500, until=lambda: change in cluster.nodes[1].done)
-    cluster.wires.clear()  # nobody else hears that the Seal is committed
+    cluster.in_flight.clear()  # The other nodes miss the commit of the seal.
     begun = cluster.now
-    cluster.run(500, until=lambda: is_at(cluster, 2, 2))
+    cluster.run(500, until=lambda: has_started(cluster, 2, 2))
     assert cluster.nodes[2].status.role == "leader"
-    assert cluster.now - begun < 100_000_000, "2 had to miss the leader before it asked"
+    assert cluster.now - begun < 100_000_000, "node 2 waited for its election timeout"
 
 
-def test_an_old_leader_serves_no_read_after_a_second_one_has_committed_the_seal() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_old_leader_serves_no_read_after_the_seal_commits() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.run(200)
     one, seal = cluster.nodes[1], cluster.nodes[1].status.last + 1
     cluster.change(1, "paxos", 1, 2, 3, first_leader=2)
     one.sync()
-    for _ in range(len(cluster.wires)):
-        cluster.deliver()  # the Seal arrives at the others; their answers do not
-    cluster.wires.clear()
+    for _ in range(len(cluster.in_flight)):
+        cluster.deliver()  # The followers receive the seal, but their acks are lost.
+    cluster.in_flight.clear()
     assert [node.status.last for node in cluster.up()] == [seal] * 3
     cluster.cut_off(1)
-    cluster.run(2_000, until=lambda: is_at(cluster, 2, 2) and is_at(cluster, 3, 2))
+    cluster.run(2_000, until=lambda: has_started(cluster, 2, 2) and has_started(cluster, 3, 2))
     assert cluster.nodes[2].status.epoch.seal_ballot.node == 1
     assert one.status.epoch.number == 1
     request_id = cluster.append(2, b"only in the new epoch")
@@ -134,12 +132,12 @@ def test_an_old_leader_serves_no_read_after_a_second_one_has_committed_the_seal(
     cluster.cut.clear()
     makes_progress(cluster, 2)
     cluster.run(500)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
     assert [kind for kind, _ in cluster.kinds].count(KIND_SEAL) == 1
 
 
 def test_entries_after_the_seal_never_commit_in_the_next_epoch() -> None:
-    cluster = clustered("raft", 3, 1, 2)
+    cluster = running_cluster("raft", 3, 1, 2)
     cluster.cut_off(3)
     for n in range(6):
         cluster.append(3, b"leftover %d" % n)
@@ -156,18 +154,18 @@ def test_entries_after_the_seal_never_commit_in_the_next_epoch() -> None:
     makes_progress(cluster, 2, b"after")
     cluster.nodes[leader].start()
     cluster.run(1_000)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
     assert not any(payload.startswith(b"leftover") for payload in cluster.payloads())
 
 
-def test_a_removed_node_is_not_named_again() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_removed_node_cannot_be_added_again() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.change(1, "raft", 1, 2, first_leader=1)
     makes_progress(cluster, 2)
     cluster.run(500)
     assert cluster.nodes[3].is_retired
     assert not cluster.nodes[1].is_retired
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
     with pytest.raises(Invalid, match="was a member before"):
         cluster.change(1, "raft", 1, 2, 3)
     cluster.nodes[3].crash(0)
@@ -177,8 +175,8 @@ def test_a_removed_node_is_not_named_again() -> None:
         cluster.change(1, "raft", 1, 2, 3)
 
 
-def test_a_member_that_is_down_makes_no_majority_of_the_next_epoch() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_stopped_member_does_not_count_for_the_next_majority() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.run(200)
     cluster.nodes[3].crash(0)
     cluster.run(100)
@@ -191,9 +189,9 @@ def test_a_member_that_is_down_makes_no_majority_of_the_next_epoch() -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_a_member_whose_disk_forgot_makes_no_majority_of_the_next_epoch(engine: str) -> None:
-    cluster = clustered(engine, 1, 2, 3)
-    cluster.append(cluster.leader(), b"precious")
+def test_suspect_member_does_not_count_for_the_next_majority(engine: str) -> None:
+    cluster = running_cluster(engine, 1, 2, 3)
+    cluster.append(cluster.leader(), b"committed")
     cluster.run(300)
     leader = cluster.leader()
     three = cluster.nodes[next(nid for nid in (2, 3) if nid != leader)]
@@ -215,7 +213,7 @@ def test_a_member_whose_disk_forgot_makes_no_majority_of_the_next_epoch(engine: 
 
 
 def test_progress_reported_before_membership_is_discarded() -> None:
-    cluster = clustered("local", 1)
+    cluster = running_cluster("local", 1)
     cluster.add(2)
     cluster.nodes[2].member.peer_connected(cluster.now, 1)
     cluster.nodes[2].drain()
@@ -223,7 +221,7 @@ def test_progress_reported_before_membership_is_discarded() -> None:
     cluster.change(1, "raft", 1, 2, first_leader=1)
     makes_progress(cluster, 2)
     cluster.change(1, "local", 1, first_leader=1)
-    cluster.run(500, until=lambda: is_at(cluster, 1, 3))
+    cluster.run(500, until=lambda: has_started(cluster, 1, 3))
     cluster.nodes[1].sync()
     assert cluster.nodes[1].status.released
     with pytest.raises(Unavailable, match="does not follow"):
@@ -231,10 +229,10 @@ def test_progress_reported_before_membership_is_discarded() -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_a_member_whose_epoch_rotted_votes_only_when_it_holds_everything_again(
+def test_member_with_a_corrupt_epoch_recovers_before_voting(
     engine: str,
 ) -> None:
-    cluster = clustered(engine, 1, 2, 3)
+    cluster = running_cluster(engine, 1, 2, 3)
     cluster.append(1, b"before")
     cluster.run(300)
     three = cluster.nodes[3]
@@ -254,11 +252,11 @@ def test_a_member_whose_epoch_rotted_votes_only_when_it_holds_everything_again(
     assert roles[-1] == "follower"
     assert "recovering" in roles
     cluster.run(300)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
 
 
-def test_a_learner_whose_disk_lost_something_is_not_made_a_member() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_learner_with_a_suspect_disk_cannot_become_a_member() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.add(4)
     four = cluster.nodes[4]
     four.member.peer_connected(cluster.now, 1)
@@ -276,7 +274,7 @@ def test_a_learner_whose_disk_lost_something_is_not_made_a_member() -> None:
 
 @pytest.mark.parametrize("has_left", [True, False])
 def test_learner_starts_if_the_record_of_its_epoch_is_lost(has_left: bool) -> None:
-    cluster = clustered("raft", 1, 2, 3)
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.add(4)
     four = cluster.nodes[4]
     four.member.peer_connected(cluster.now, 1)
@@ -293,13 +291,13 @@ def test_learner_starts_if_the_record_of_its_epoch_is_lost(has_left: bool) -> No
     four.start()
     cluster.run(1_000)
 
-    assert is_at(cluster, 4, 2)
+    assert has_started(cluster, 4, 2)
     assert four.status.commit == cluster.nodes[leader].status.commit
 
 
-def test_all_members_are_replaced_though_the_old_ones_crash_before_they_tell() -> None:
-    cluster = clustered("raft", 1, 2, 3)
-    cluster.append(1, b"precious")
+def test_replacing_all_members_survives_a_crash_of_the_old_ones() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
+    cluster.append(1, b"committed")
     cluster.add(4, 5, 6)
     for nid in (4, 5, 6):
         cluster.nodes[nid].member.peer_connected(cluster.now, 1)
@@ -307,47 +305,47 @@ def test_all_members_are_replaced_though_the_old_ones_crash_before_they_tell() -
     cluster.run(300)
     change = cluster.change(1, "paxos", 4, 5, 6, first_leader=4)
     cluster.run(500, until=lambda: change in cluster.nodes[1].done)
-    cluster.wires.clear()
+    cluster.in_flight.clear()
     for nid in (1, 2, 3):
         cluster.nodes[nid].crash(0)
-    cluster.wires.clear()
+    cluster.in_flight.clear()
     cluster.run(300)
     for nid in (1, 2, 3):
         cluster.nodes[nid].start()
     leader = makes_progress(cluster, 2)
     assert leader in (4, 5, 6)
     cluster.run(3_000)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
     assert [nid for nid, node in cluster.nodes.items() if node.is_retired] == [1, 2, 3]
-    assert b"precious" in cluster.payloads()
+    assert b"committed" in cluster.payloads()
 
 
-def test_a_sleeper_with_a_tail_of_its_own_catches_up_over_three_epochs() -> None:
-    cluster = clustered("paxos", 3, 1, 2)
+def test_node_with_a_divergent_tail_catches_up_over_three_epochs() -> None:
+    cluster = running_cluster("paxos", 3, 1, 2)
     cluster.cut_off(3)
     for n in range(4):
         cluster.append(3, b"tail %d" % n)
     cluster.nodes[3].sync()
     cluster.nodes[3].crash(0)
-    cluster.wires.clear()
+    cluster.in_flight.clear()
     cluster.cut.clear()
     for number, engine in ((2, "raft"), (3, "paxos"), (4, "raft")):
         cluster.run(2_000, until=lambda: cluster.leader() in (1, 2))
         cluster.run(300)
         cluster.change(cluster.leader(), engine, 1, 2, 3, first_leader=cluster.leader())
         makes_progress(cluster, number, b"epoch %d" % number)
-    sleeper = cluster.nodes[3]
-    sleeper.start()
-    assert sleeper.status.epoch.number == 1
+    lagging = cluster.nodes[3]
+    lagging.start()
+    assert lagging.status.epoch.number == 1
     cluster.run(1_000)
-    assert is_at(cluster, 3, 4)
-    assert sleeper.status.role == "follower"
-    all_hold_the_log(cluster)
+    assert has_started(cluster, 3, 4)
+    assert lagging.status.role == "follower"
+    assert_logs_match(cluster)
     assert not any(payload.startswith(b"tail") for payload in cluster.payloads())
 
 
-def test_a_seal_is_overwritten_by_another_at_the_same_index() -> None:
-    cluster = clustered("paxos", 1, 2, 3)
+def test_uncommitted_seal_is_replaced_by_another_seal() -> None:
+    cluster = running_cluster("paxos", 1, 2, 3)
     cluster.run(200)
     cluster.cut_off(1)
     lost = cluster.change(1, "raft", 1, 2, 3, first_leader=1)
@@ -358,23 +356,23 @@ def test_a_seal_is_overwritten_by_another_at_the_same_index() -> None:
     cluster.change(other, "raft", 1, 2, 3, first_leader=other)
     makes_progress(cluster, 2)
     epoch = cluster.nodes[other].status.epoch
-    assert epoch.first - 1 == own, "both Seals stand at the same index"
+    assert epoch.first - 1 == own, "the two seals must have the same index"
     assert epoch.first_leader == other
     assert cluster.nodes[1].status.epoch.number == 1
     cluster.cut.clear()
     cluster.run(1_000)
-    assert is_at(cluster, 1, 2)
+    assert has_started(cluster, 1, 2)
     assert cluster.nodes[1].done[lost].what in ("lost", "unknown")
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
 
 
-def test_a_snapshot_exactly_at_the_seal_carries_the_epoch_after_it() -> None:
-    cluster = clustered("raft", 1, 2, 3)
-    cluster.append(1, b"precious")
+def test_snapshot_at_the_seal_includes_the_next_epoch() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
+    cluster.append(1, b"committed")
     cluster.nodes[3].crash(0)
     cluster.run(50)
     cluster.change(1, "paxos", 1, 2, 3, first_leader=0)
-    cluster.run(500, until=lambda: is_at(cluster, 1, 2) and is_at(cluster, 2, 2))
+    cluster.run(500, until=lambda: has_started(cluster, 1, 2) and has_started(cluster, 2, 2))
     for nid in (1, 2):
         node = cluster.nodes[nid]
         node.sync()
@@ -385,7 +383,7 @@ def test_a_snapshot_exactly_at_the_seal_carries_the_epoch_after_it() -> None:
         assert node.disk.boot.snap.index == seal
     cluster.nodes[2].crash(0)
     cluster.nodes[2].start()
-    assert is_at(cluster, 2, 2)
+    assert has_started(cluster, 2, 2)
     cluster.nodes[3].start()
     cluster.add(4)
     cluster.nodes[4].member.peer_connected(cluster.now, 1)
@@ -393,12 +391,12 @@ def test_a_snapshot_exactly_at_the_seal_carries_the_epoch_after_it() -> None:
     makes_progress(cluster, 2)
     cluster.run(1_000)
     assert cluster.nodes[3].disk.boot.snap.index == seal
-    assert is_at(cluster, 4, 2)
-    all_hold_the_log(cluster)
+    assert has_started(cluster, 4, 2)
+    assert_logs_match(cluster)
 
 
 def test_one_node_grows_into_a_cluster_and_shrinks_again() -> None:
-    cluster = clustered("local", 1)
+    cluster = running_cluster("local", 1)
     cluster.append(1, b"alone")
     cluster.add(2, 3)
     with pytest.raises(Unavailable, match="does not follow"):
@@ -412,12 +410,12 @@ def test_one_node_grows_into_a_cluster_and_shrinks_again() -> None:
     cluster.change(1, "local", 2, first_leader=2)
     assert makes_progress(cluster, 3) == 2
     cluster.run(500)
-    all_hold_the_log(cluster)
+    assert_logs_match(cluster)
     assert [nid for nid, node in cluster.nodes.items() if node.is_retired] == [1, 3]
 
 
-def test_a_learner_reads_what_was_acknowledged_before_it_asked() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_learner_read_sees_acknowledged_writes() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.add(4)
     cluster.nodes[4].member.peer_connected(cluster.now, 2)
     cluster.nodes[4].drain()
@@ -436,14 +434,14 @@ def test_a_learner_reads_what_was_acknowledged_before_it_asked() -> None:
     assert failed in node.reads_failed
 
 
-def test_a_learner_leaves_a_node_that_hears_nothing_itself() -> None:
-    cluster = clustered("raft", 1, 2, 3)
+def test_learner_switches_away_from_an_isolated_source() -> None:
+    cluster = running_cluster("raft", 1, 2, 3)
     cluster.add(4)
     cluster.nodes[4].member.peer_connected(cluster.now, 2)
     cluster.nodes[4].drain()
     cluster.run(300)
-    request = cluster.nodes[4].member._catch_up._target
-    cluster.cut_off(request, 4)
+    source = cluster.nodes[4].member._catch_up._target
+    cluster.cut_off(source, 4)
     cluster.run(3_000)
     request_id = cluster.append(cluster.leader(), b"moved on")
     cluster.run(500)

@@ -4,31 +4,31 @@ import msgspec
 import pytest
 
 from tests.unit.consensus.epochs.cluster import Cluster, members
-from tests.unit.consensus.epochs.walk import clustered
+from tests.unit.consensus.epochs.walk import running_cluster
 from waypost._consensus.core.contract import HardState
 from waypost.errors import Invalid, Unavailable
 
 
-def alone() -> Cluster:
+def single_node_cluster() -> Cluster:
     cluster = Cluster()
     cluster.add(1)
-    cluster.found("local", 1)
+    cluster.bootstrap("local", 1)
     cluster.run(10)
     return cluster
 
 
-def test_a_cluster_of_one_commits_and_is_released() -> None:
-    cluster = alone()
+def test_single_node_commits_and_is_released() -> None:
+    cluster = single_node_cluster()
     request_id = cluster.append(1)
     cluster.run(10)
     node = cluster.nodes[1]
     assert node.done[request_id].what == "committed"
     assert node.status.released
-    assert len(node.applied) == 1  # nothing came before: it is released as it begins
+    assert len(node.applied) == 1  # The first epoch needs no entry to be released.
 
 
-def test_a_restart_goes_on_in_the_same_epoch() -> None:
-    cluster = alone()
+def test_restart_continues_the_same_epoch() -> None:
+    cluster = single_node_cluster()
     cluster.append(1)
     cluster.run(10)
     node = cluster.nodes[1]
@@ -41,8 +41,8 @@ def test_a_restart_goes_on_in_the_same_epoch() -> None:
     assert len(node.applied) == 2
 
 
-def test_a_newcomer_follows_by_milliseconds() -> None:
-    cluster = alone()
+def test_learner_stays_within_milliseconds_of_the_leader() -> None:
+    cluster = single_node_cluster()
     for _ in range(5):
         cluster.append(1)
     cluster.add(2)
@@ -57,8 +57,8 @@ def test_a_newcomer_follows_by_milliseconds() -> None:
     assert cluster.nodes[2].applied == cluster.nodes[1].applied
 
 
-def test_leadership_moves_from_one_cluster_of_one_to_another() -> None:
-    cluster = alone()
+def test_single_node_cluster_moves_to_another_node() -> None:
+    cluster = single_node_cluster()
     cluster.add(2)
     cluster.nodes[2].member.peer_connected(cluster.now, 1)
     cluster.nodes[2].drain()
@@ -81,8 +81,8 @@ def test_leadership_moves_from_one_cluster_of_one_to_another() -> None:
     assert one.applied == two.applied
 
 
-def test_a_change_that_cannot_be_says_why() -> None:
-    cluster = alone()
+def test_invalid_membership_change_is_rejected() -> None:
+    cluster = single_node_cluster()
     with pytest.raises(Unavailable, match="does not follow"):
         cluster.change(1, "raft", 1, 2)
     with pytest.raises(Invalid, match="for one node"):
@@ -92,8 +92,8 @@ def test_a_change_that_cannot_be_says_why() -> None:
     assert members(1) == cluster.nodes[1].status.epoch.members
 
 
-def test_a_newcomer_gets_a_snapshot_where_the_log_is_gone() -> None:
-    cluster = alone()
+def test_learner_gets_a_snapshot_of_a_compacted_log() -> None:
+    cluster = single_node_cluster()
     for _ in range(5):
         cluster.append(1)
     cluster.run(10)
@@ -112,8 +112,8 @@ def test_a_newcomer_gets_a_snapshot_where_the_log_is_gone() -> None:
     assert cluster.nodes[2].applied == cluster.nodes[1].applied
 
 
-def test_a_restart_on_the_way_over_several_epochs_hands_out_all_that_is_held() -> None:
-    cluster = clustered("raft", 1, 2)
+def test_restart_during_catch_up_applies_all_stored_entries() -> None:
+    cluster = running_cluster("raft", 1, 2)
     cluster.run(200)
     cluster.add(3)
     three = cluster.nodes[3]

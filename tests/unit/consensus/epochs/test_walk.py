@@ -6,10 +6,10 @@ from tests.unit.consensus.epochs.walk import Walk
 
 
 @pytest.mark.parametrize("block", range(4))
-def test_members_agree_on_one_log_whatever_happens(block: int) -> None:
+def test_random_walk_keeps_the_invariants(block: int) -> None:
     epochs = 0
     for seed in range(block * 25, block * 25 + 25):
         walk = Walk(seed)
         walk.run(400)
         epochs += walk.epochs
-    assert epochs > 50, "a walk that changes nothing shows nothing"
+    assert epochs > 50, "the walks made too few epoch changes to be meaningful"

@@ -32,18 +32,18 @@ ENGINES = ("local", "raft", "paxos", "external")
 CORES = {"raft": RaftCore, "paxos": PaxosCore}
 
 
-def clustered(engine: str, *nids: Nid) -> Cluster:
-    """A cluster that is at work, led by the first of its nodes."""
+def running_cluster(engine: str, *nids: Nid) -> Cluster:
+    """Return a running cluster that is led by the first of its nodes."""
     cluster = Cluster(1, make_core)
     cluster.add(*nids)
-    cluster.found(engine, *nids)
+    cluster.bootstrap(engine, *nids)
     cluster.run(300)
     assert cluster.leader() == nids[0]
     return cluster
 
 
 def make_core(cluster: Cluster, nid: Nid, epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
-    """The core that an epoch asks for."""
+    """Create the core for an epoch's engine."""
     if epoch.engine == "local":
         return SoloCore(nid, boot)
     if epoch.engine == "external":
@@ -60,7 +60,7 @@ def make_core(cluster: Cluster, nid: Nid, epoch: Epoch, boot: Boot, may_lead_fir
 
 
 class Walk:
-    """One run from one seed."""
+    """A random walk of one cluster, determined by a seed."""
 
     def __init__(self, seed: int, engines: tuple[str, ...] = ENGINES) -> None:
         self.rng = random.Random(seed)
@@ -79,11 +79,11 @@ class Walk:
             "append": 6 * rng.random() + 1,
             "read": 2 * rng.random(),
             "drop": 4 * rng.random() ** 2,
-            "double": 3 * rng.random() ** 2,
+            "duplicate": 3 * rng.random() ** 2,
             "crash": 1.2 * rng.random() ** 2,
             "cut": 0.4 * rng.random() ** 2,
             "heal": 0.3,
-            "newcomer": 0.5 * rng.random(),
+            "join": 0.5 * rng.random(),
             "change": 5 * rng.random(),
             "snapshot": 1.0 * rng.random(),
             "stream": 2.0,
@@ -93,25 +93,25 @@ class Walk:
         }
 
     def run(self, steps: int) -> None:
-        """Walk, heal, and look."""
+        """Take random steps, then heal the cluster and check for progress."""
         size = self.rng.choice((1, 1, 2, 3, 3)) if len(self.engines) > 1 else 1
-        self.newcomers(size)
+        self.add_nodes(size)
         engine = self.rng.choice([e for e in self.engines if size == 1 or e != "local"])
-        self.cluster.found(engine, *self.cluster.nodes, first_leader=1)
+        self.cluster.bootstrap(engine, *self.cluster.nodes, first_leader=1)
         names = list(self.weights)
         weights = [self.weights[name] for name in names]
         for name in self.rng.choices(names, weights, k=steps):
             getattr(self, name)()
-            self.look()
-        self.heal_and_live()
+            self.check_invariants()
+        self.heal_and_check_progress()
 
-    def newcomers(self, count: int) -> None:
+    def add_nodes(self, count: int) -> None:
         for _ in range(count):
             self.last_nid += 1
             self.cluster.add(self.last_nid)
 
-    def look(self) -> None:
-        """What is true after every step; who was removed, and is needed no more, ends."""
+    def check_invariants(self) -> None:
+        """Check the invariants that hold after every step, and stop the retired nodes."""
         for node in self.cluster.up():
             if node.is_retired:
                 node.is_up = False
@@ -123,29 +123,29 @@ class Walk:
                 assert other == node.nid, f"two leaders of {status.ballot}: {other}, {node.nid}"
             assert status.applied <= status.commit <= max(status.last, status.commit)
 
-    # What happens
+    # Steps
 
-    def some_node(self) -> Node | None:
+    def random_node(self) -> Node | None:
         nodes = self.cluster.up()
         return self.rng.choice(nodes) if nodes else None
 
     def deliver(self) -> None:
-        wires = self.cluster.wires
-        if wires:
-            # Mostly in order, sometimes not.
-            position = 0 if self.rng.random() < 0.7 else self.rng.randrange(len(wires))
+        in_flight = self.cluster.in_flight
+        if in_flight:
+            # Most messages arrive in order.
+            position = 0 if self.rng.random() < 0.7 else self.rng.randrange(len(in_flight))
             self.cluster.deliver(position)
 
     def drop(self) -> None:
-        if self.cluster.wires:
-            del self.cluster.wires[self.rng.randrange(len(self.cluster.wires))]
+        if self.cluster.in_flight:
+            del self.cluster.in_flight[self.rng.randrange(len(self.cluster.in_flight))]
 
-    def double(self) -> None:
-        if self.cluster.wires:
-            self.cluster.deliver(self.rng.randrange(len(self.cluster.wires)), keep=True)
+    def duplicate(self) -> None:
+        if self.cluster.in_flight:
+            self.cluster.deliver(self.rng.randrange(len(self.cluster.in_flight)), keep=True)
 
     def sync(self) -> None:
-        node = self.some_node()
+        node = self.random_node()
         if node is not None and node.disk.queue:
             node.sync(self.rng.randint(1, len(node.disk.queue)))
 
@@ -167,7 +167,7 @@ class Walk:
             self.cluster.append(node.nid, self.rng.randbytes(self.rng.choice((3, 20))))
 
     def read(self) -> None:
-        node = self.some_node()
+        node = self.random_node()
         if node is not None:
             self.cluster.read(node.nid)
 
@@ -175,15 +175,15 @@ class Walk:
         leading = [node for node in self.cluster.up() if node.status.role == "leader"]
         if leading and self.rng.random() < 0.9:
             return self.rng.choice(leading)
-        return self.some_node()
+        return self.random_node()
 
     def crash(self) -> None:
-        node = self.some_node()
+        node = self.random_node()
         if node is None:
             return
         node.crash(self.rng.randint(0, len(node.disk.queue)))
         if self.rng.random() < 0.3:
-            return  # it stays away until things heal
+            return  # The node stays down until the next heal.
         node.start()
         node.drain()
 
@@ -203,14 +203,14 @@ class Walk:
                 node.start()
                 node.drain()
 
-    def newcomer(self) -> None:
+    def join(self) -> None:
         if len(self.cluster.nodes) - len(self.removed) >= 7:
             return
-        met = self.some_node()
-        self.newcomers(1)
-        if met is not None:
+        contact = self.random_node()
+        self.add_nodes(1)
+        if contact is not None:
             node = self.cluster.nodes[self.last_nid]
-            node.member.peer_connected(self.cluster.now, met.nid)
+            node.member.peer_connected(self.cluster.now, contact.nid)
             node.drain()
 
     def change(self) -> None:
@@ -221,22 +221,24 @@ class Walk:
         candidates = [nid for nid in cluster.nodes if nid not in self.removed]
         engine = rng.choice(self.engines)
         size = 1 if engine == "local" else min(rng.randint(1, 5), len(candidates))
-        named = rng.sample(candidates, size)
-        first = rng.choice((node.nid if node.nid in named else named[0], rng.choice(named), 0))
+        new_members = rng.sample(candidates, size)
+        first = rng.choice(
+            (node.nid if node.nid in new_members else new_members[0], rng.choice(new_members), 0)
+        )
         try:
-            cluster.change(node.nid, engine, *named, first_leader=first)
+            cluster.change(node.nid, engine, *new_members, first_leader=first)
         except (Invalid, Unavailable):
             return
         self.changes += 1
 
     def snapshot(self) -> None:
-        node = self.some_node()
+        node = self.random_node()
         if node is not None:
             node.snapshot()
 
     def stream(self) -> None:
-        if self.cluster.snapshots_under_way:
-            self.cluster.deliver_snapshot(self.rng.randrange(len(self.cluster.snapshots_under_way)))
+        if self.cluster.snapshots_in_flight:
+            self.cluster.deliver_snapshot(self.rng.randrange(len(self.cluster.snapshots_in_flight)))
 
     def transfer(self) -> None:
         node = self.leader_or_any()
@@ -248,18 +250,18 @@ class Walk:
             node.drain()
 
     def put(self) -> None:
-        if self.cluster.external_logs.parts:
-            self.cluster.external_logs.put(self.rng.choice(list(self.cluster.external_logs.parts)))
+        if self.cluster.external_logs.cores:
+            self.cluster.external_logs.put(self.rng.choice(list(self.cluster.external_logs.cores)))
 
     def deliver_external(self) -> None:
-        if self.cluster.external_logs.parts:
+        if self.cluster.external_logs.cores:
             self.cluster.external_logs.deliver_external(
-                self.rng.choice(list(self.cluster.external_logs.parts))
+                self.rng.choice(list(self.cluster.external_logs.cores))
             )
 
     # After the faults
 
-    def heal_and_live(self) -> None:
+    def heal_and_check_progress(self) -> None:
         cluster = self.cluster
         cluster.cut.clear()
         for node in cluster.nodes.values():
@@ -302,7 +304,7 @@ class Walk:
 
 
 def walks(seconds: float, seed: int, steps: int = 400) -> tuple[int, int]:
-    """Walk until the time is up; returns how many runs and epochs it took."""
+    """Run walks for ``seconds``, and return the number of walks and epochs."""
     end = time.monotonic() + seconds
     runs = epochs = 0
     while time.monotonic() < end:
@@ -322,7 +324,7 @@ if __name__ == "__main__":
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=400)
-    parser.add_argument("--only", action="store_true", help="this seed alone")
+    parser.add_argument("--only", action="store_true", help="run only this seed")
     args = parser.parse_args()
     if args.only:
         Walk(args.seed).run(args.steps)

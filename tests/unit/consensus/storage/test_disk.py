@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import CLUSTER, EPOCH, NODE, Scribe, frames, payload
+from tests.unit.consensus.storage.fake_core import CLUSTER, EPOCH, NODE, FakeCore, frames, payload
 from waypost._consensus.core.contract import KIND_BATCH, Ballot, SnapshotMeta
 from waypost._consensus.storage.disk import Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
@@ -26,7 +26,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
     return RealDisk(tmp_path / "data") if request.param == "real" else SimDisk()
 
 
-def test_both_disks_keep_what_is_written(disk: Disk) -> None:
+def test_file_operations_round_trip(disk: Disk) -> None:
     file = disk.create("a", 1000)
     disk.write(file, (b"one", memoryview(b"two"), b""), 10)
     disk.sync(file)
@@ -45,14 +45,14 @@ def test_both_disks_keep_what_is_written(disk: Disk) -> None:
     assert disk.names() == []
 
 
-def test_both_disks_refuse_to_create_a_file_twice(disk: Disk) -> None:
+def test_creating_an_existing_file_fails(disk: Disk) -> None:
     disk.create("a", 0)
 
     with pytest.raises(FileExistsError):
         disk.create("a", 0)
 
 
-def test_both_disks_grow_a_file_that_is_written_behind_its_end(disk: Disk) -> None:
+def test_write_beyond_the_end_extends_the_file(disk: Disk) -> None:
     file = disk.create("a", 0)
 
     disk.write(file, (b"x",), 99)
@@ -61,8 +61,8 @@ def test_both_disks_grow_a_file_that_is_written_behind_its_end(disk: Disk) -> No
 
 
 @contextmanager
-def no_file_left() -> Iterator[None]:
-    """Clients have taken every file that this process may have open."""
+def exhausted_file_descriptors() -> Iterator[None]:
+    """Use up all file descriptors of this process."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken = [os.open(os.devnull, os.O_RDONLY)]
     resource.setrlimit(resource.RLIMIT_NOFILE, (taken[0] + 20, hard))
@@ -77,21 +77,21 @@ def no_file_left() -> Iterator[None]:
             os.close(file)
 
 
-def test_the_log_goes_on_when_clients_have_taken_every_file(tmp_path: Path) -> None:
-    disk, scribe = RealDisk(tmp_path), Scribe()
+def test_log_rotates_without_free_file_descriptors(tmp_path: Path) -> None:
+    disk, fake = RealDisk(tmp_path), FakeCore()
     wal, _ = Wal.open(disk, cluster=CLUSTER, node=NODE, segment_bytes=1 << 16)
 
     for _ in range(3):
-        with no_file_left():
+        with exhausted_file_descriptors():
             for _ in range(8):
-                wal.write([scribe.append(payload(30_000, 1))])
+                wal.write([fake.append(payload(30_000, 1))])
 
     assert len(disk.names()) > 8
     wal.close()
     disk.shut()
 
 
-def test_more_buffers_than_one_call_takes_are_all_written(disk: Disk) -> None:
+def test_write_accepts_more_buffers_than_iov_max(disk: Disk) -> None:
     file = disk.create("a", 0)
     buffers = [bytes((n % 251,)) * (n % 7) for n in range(5000)]
 
@@ -100,7 +100,7 @@ def test_more_buffers_than_one_call_takes_are_all_written(disk: Disk) -> None:
     assert disk.read(file, 3, 1 << 20) == b"".join(buffers)
 
 
-def test_a_short_write_is_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = RealDisk(tmp_path)
     file = disk.create("a", 0)
     real = os.pwritev
@@ -114,7 +114,7 @@ def test_a_short_write_is_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert disk.read(file, 0, 100) == b"hello, world"
 
 
-def test_space_is_reserved_before_it_is_used(tmp_path: Path) -> None:
+def test_create_allocates_disk_space(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
 
     disk.create("a", 1 << 20)
@@ -122,7 +122,7 @@ def test_space_is_reserved_before_it_is_used(tmp_path: Path) -> None:
     assert (tmp_path / "a").stat().st_blocks * 512 >= 1 << 20
 
 
-def test_space_is_reserved_where_the_file_system_cannot_reserve(
+def test_create_allocates_disk_space_without_fallocate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unsupported(file: int, offset: int, size: int) -> None:
@@ -137,9 +137,7 @@ def test_space_is_reserved_where_the_file_system_cannot_reserve(
     assert (tmp_path / "a").stat().st_blocks * 512 >= 1 << 20
 
 
-def test_a_file_that_finds_no_space_is_not_left_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_allocation_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(file: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "no space")
 
@@ -152,7 +150,7 @@ def test_a_file_that_finds_no_space_is_not_left_behind(
     assert disk.names() == []
 
 
-def test_a_second_user_of_a_directory_is_told_who_has_it(tmp_path: Path) -> None:
+def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
 
     with pytest.raises(Invalid, match=f"in use by process {os.getpid()}\\. Stop that process"):
@@ -162,7 +160,7 @@ def test_a_second_user_of_a_directory_is_told_who_has_it(tmp_path: Path) -> None
     RealDisk(tmp_path).shut()
 
 
-def test_a_second_process_is_told_who_has_the_directory_and_gets_it_when_that_one_dies(
+def test_lock_is_released_when_its_process_is_killed(
     tmp_path: Path,
 ) -> None:
     code = (
@@ -185,23 +183,23 @@ def test_a_second_process_is_told_who_has_the_directory_and_gets_it_when_that_on
     RealDisk(tmp_path).shut()
 
 
-def test_the_lock_is_not_one_of_the_files(tmp_path: Path) -> None:
+def test_lock_file_is_not_listed(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
 
     assert disk.names() == []
     assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
 
 
-def test_a_log_on_a_real_disk_survives_restarts(tmp_path: Path) -> None:
-    scribe = Scribe()
+def test_log_on_a_real_disk_survives_restarts(tmp_path: Path) -> None:
+    fake = FakeCore()
     for run in range(4):
         disk = RealDisk(tmp_path)
         wal, boot = Wal.open(disk, cluster=CLUSTER, node=NODE, segment_bytes=16384)
-        assert frames(boot) == scribe.states[-1].frames
+        assert frames(boot) == fake.states[-1].frames
         assert wal.notes == ()
-        scribe.restart(boot)
+        fake.restart(boot)
         for number in range(20):
-            wal.write([scribe.append(payload(number * 97, run), hard=number == 0)])
+            wal.write([fake.append(payload(number * 97, run), hard=number == 0)])
             if number == 10:
                 wal.mark()
                 wal.prepare()
@@ -209,13 +207,13 @@ def test_a_log_on_a_real_disk_survives_restarts(tmp_path: Path) -> None:
         disk.shut()
 
 
-def test_snapshots_are_written_on_one_thread_while_the_log_is_written_on_another(
+def test_snapshot_and_log_are_written_concurrently(
     tmp_path: Path,
 ) -> None:
     disk = RealDisk(tmp_path)
     wal, _ = Wal.open(disk, cluster=CLUSTER, node=NODE, segment_bytes=32768)
     store = SnapshotStore(disk, cluster=CLUSTER, node=NODE)
-    scribe = Scribe()
+    fake = FakeCore()
     chunks = [payload(50_000, n) for n in range(20)]
     snap = SnapshotMeta(1, Ballot(1, 1, NODE), KIND_BATCH, 1)
 
@@ -229,19 +227,19 @@ def test_snapshots_are_written_on_one_thread_while_the_log_is_written_on_another
     thread.start()
     written = 0
     while thread.is_alive() or written < 20:
-        wal.write([scribe.append(payload(3000, written))])
+        wal.write([fake.append(payload(3000, written))])
         written += 1
     thread.join()
 
-    found = store.newest()
-    assert found is not None
-    assert (found.snap, list(found.chunks)) == (snap, chunks)
+    snapshot = store.newest()
+    assert snapshot is not None
+    assert (snapshot.snap, list(snapshot.chunks)) == (snap, chunks)
     wal.close()
     _, boot = Wal.open(disk, cluster=CLUSTER, node=NODE)
-    assert frames(boot) == scribe.states[-1].frames
+    assert frames(boot) == fake.states[-1].frames
 
 
-def test_a_killed_process_has_lost_nothing_that_it_reported(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     code = (
         "from waypost._consensus.core.solo import SoloCore\n"
         "from waypost._consensus.storage.disk import RealDisk\n"
@@ -249,13 +247,13 @@ def test_a_killed_process_has_lost_nothing_that_it_reported(tmp_path: Path) -> N
         f"disk = RealDisk({str(tmp_path)!r})\n"
         "wal, boot = Wal.open(disk, cluster=1, node=1, segment_bytes=65536)\n"
         "core = SoloCore(1, boot)\n"
-        "token = 0\n"
+        "request_id = 0\n"
         "while True:\n"
-        "    token += 1\n"
-        "    core.propose(token, b'x' * (token % 3000), token)\n"
+        "    request_id += 1\n"
+        "    core.propose(request_id, b'x' * (request_id % 3000), request_id)\n"
         "    while (ready := core.ready()) is not None:\n"
         "        if ready.write is not None:\n"
-        "            core.persisted(token, wal.write([ready.write]))\n"
+        "            core.persisted(request_id, wal.write([ready.write]))\n"
         "        for done in ready.done:\n"
         "            print(done.index, flush=True)\n"
     )

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import (
+from tests.unit.consensus.storage.fake_core import (
     CLUSTER,
     NODE,
-    Scribe,
+    FakeCore,
     epoch,
     opened,
     payload,
@@ -26,75 +26,75 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData
 
 SAMPLE = Path(__file__).parent / "samples" / "member"
-"""Commit b9afa33 wrote it; builds of format 2 must go on to open it."""
+"""Written by commit b9afa33. Every build that reads format 2 must be able to open it."""
 SAMPLE_CLUSTER, SAMPLE_NODE = 0xF9DCEE2F240EE814, 748022492
 
 
-def filled(disk: SimDisk, *, epochs: int = 2) -> Scribe:
-    """A log of several segments, in an epoch."""
-    scribe = Scribe()
+def filled(disk: SimDisk, *, epochs: int = 2) -> FakeCore:
+    """Write a log of several segments, and start epoch 2 unless ``epochs`` is 0."""
+    fake = FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
-    wal.write([scribe.append(b"first", b"seal", b"too much")])
+    wal.write([fake.append(b"first", b"seal", b"too much")])
     if epochs:
-        wal.write([scribe.start(2)])
+        wal.write([fake.start(2)])
     for number in range(12):
-        wal.write([scribe.append(payload(900, number))])
-    return scribe
+        wal.write([fake.append(payload(900, number))])
+    return fake
 
 
-def test_the_epoch_and_the_next_are_there_after_a_restart() -> None:
+def test_current_and_next_epoch_survive_a_restart() -> None:
     disk = SimDisk()
-    scribe = filled(disk)
+    fake = filled(disk)
     wal, boot = opened(disk)
-    assert boot.epoch == scribe.epoch
-    scribe.restart(boot)
-    wal.write([scribe.leave(5)])
+    assert boot.epoch == fake.epoch
+    fake.restart(boot)
+    wal.write([fake.leave(5)])
     state = read_back(disk)
-    assert (state.epoch, state.left) == (scribe.epoch, scribe.left)
+    assert (state.epoch, state.left) == (fake.epoch, fake.left)
 
 
-def test_the_epoch_outlives_the_segments_that_it_was_written_in() -> None:
+def test_epoch_survives_dropping_its_segment() -> None:
     disk = SimDisk()
-    scribe = filled(disk)
+    fake = filled(disk)
     wal, _ = opened(disk)
     before = len(segments(disk))
     for index in (10, 13):
-        snap = scribe.snap(index)
+        snap = fake.snap(index)
         store = SnapshotStore(disk, cluster=CLUSTER, node=NODE)
-        writer = store.begin(snap, scribe.epoch)
+        writer = store.begin(snap, fake.epoch)
         writer.add(b"state")
         writer.finish()
         wal.write([Write(index, snap=snap)])
         wal.drop_below(store.floor)
     assert len(segments(disk)) < before
-    _, boot = opened(disk, scribe.snap(13))
-    assert boot.epoch == scribe.epoch
+    _, boot = opened(disk, fake.snap(13))
+    assert boot.epoch == fake.epoch
 
 
-def test_an_epoch_started_ends_the_way_to_it() -> None:
+def test_starting_an_epoch_clears_the_next_epoch() -> None:
     disk = SimDisk()
-    scribe = filled(disk, epochs=0)
+    fake = filled(disk, epochs=0)
     wal, _ = opened(disk)
-    wal.write([scribe.leave(2), scribe.start(2)])
+    wal.write([fake.leave(2), fake.start(2)])
     state = read_back(disk)
-    assert state.epoch == scribe.epoch
+    assert state.epoch == fake.epoch
     assert state.left is None
 
 
-def test_a_snapshot_carries_the_newest_epoch() -> None:
+def test_snapshot_stores_its_epoch() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, cluster=CLUSTER, node=NODE).begin(
         SnapshotMeta(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
     )
     writer.add(b"state")
     writer.finish()
-    found = SnapshotStore(disk, cluster=CLUSTER, node=NODE).newest()
-    assert found is not None
-    assert found.epoch == epoch(3, 8)
-    assert b"".join(found.chunks) == b"state"
+    snapshot = SnapshotStore(disk, cluster=CLUSTER, node=NODE).newest()
+    assert snapshot is not None
+    assert snapshot.epoch == epoch(3, 8)
+    assert b"".join(snapshot.chunks) == b"state"
 
 
-def test_a_snapshot_with_a_rotten_epoch_does_not_count() -> None:
+def test_snapshot_with_a_corrupt_epoch_is_skipped() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, cluster=CLUSTER, node=NODE).begin(
         SnapshotMeta(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
@@ -107,24 +107,22 @@ def test_a_snapshot_with_a_rotten_epoch_does_not_count() -> None:
 
 
 @pytest.mark.parametrize(("reported", "left"), [(2, None), (3, 3)])
-def test_a_snapshot_from_a_peer_tells_of_an_epoch_that_was_not_started(
-    reported: int, left: int | None
-) -> None:
+def test_newer_epoch_in_a_snapshot_becomes_the_next_epoch(reported: int, left: int | None) -> None:
     disk = SimDisk()
-    scribe = filled(disk)
+    fake = filled(disk)
     snap_epoch = epoch(reported, 14)
-    _, boot = opened(disk, scribe.snap(13), snap_epoch=snap_epoch, has_peers=True)
-    assert boot.epoch == scribe.epoch
+    _, boot = opened(disk, fake.snap(13), snap_epoch=snap_epoch, has_peers=True)
+    assert boot.epoch == fake.epoch
     assert (boot.left.number if boot.left else None) == left
 
 
-def test_a_lost_epoch_of_a_member_makes_its_disk_suspect() -> None:
+def test_corrupt_epoch_makes_the_disk_suspect() -> None:
     disk = SimDisk()
-    scribe = Scribe()
+    fake = FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"first", b"seal", b"too much")])
-    wal.write([scribe.start(2)])
-    wal.write([scribe.append(b"in epoch 2")])
+    wal.write([fake.append(b"first", b"seal", b"too much")])
+    wal.write([fake.start(2)])
+    wal.write([fake.append(b"in epoch 2")])
     name = segments(disk)[0]
     position = disk.peek(name).index(b"host-3.example.org")
     assert position > BODY_START
@@ -135,28 +133,28 @@ def test_a_lost_epoch_of_a_member_makes_its_disk_suspect() -> None:
     assert [bytes(entry.payload) for entry in boot.entries] == [b"first", b"seal", b"in epoch 2"]
 
 
-def test_promises_of_an_epoch_that_is_not_there_make_a_disk_suspect() -> None:
+def test_promise_for_an_unknown_epoch_makes_the_disk_suspect() -> None:
     disk = SimDisk()
-    scribe = filled(disk)
+    fake = filled(disk)
     wal, _ = opened(disk)
-    wal.write([Write(1, HardState(Ballot(3, 1, 1), Ballot(2, 1, 1), len(scribe.log)))])
+    wal.write([Write(1, HardState(Ballot(3, 1, 1), Ballot(2, 1, 1), len(fake.log)))])
     _, boot = opened(disk, has_peers=True)
     assert boot.suspect
 
 
 def sample(tmp_path: Path) -> RealDisk:
-    """A copy of what a member of a cluster left behind; its cluster had gone from Raft to Paxos."""
+    """Copy the directory of a member whose cluster changed from Raft to Paxos."""
     shutil.copytree(SAMPLE, tmp_path / "data")
     return RealDisk(tmp_path / "data")
 
 
-def test_the_directory_of_a_member_opens_with_all_that_it_knew(tmp_path: Path) -> None:
+def test_frozen_member_directory_opens(tmp_path: Path) -> None:
     disk = sample(tmp_path)
-    found = SnapshotStore(disk, cluster=SAMPLE_CLUSTER, node=SAMPLE_NODE).newest()
-    assert found is not None
-    assert found.snap.index == 16
+    snapshot = SnapshotStore(disk, cluster=SAMPLE_CLUSTER, node=SAMPLE_NODE).newest()
+    assert snapshot is not None
+    assert snapshot.snap.index == 16
     wal, boot = Wal.open(
-        disk, cluster=SAMPLE_CLUSTER, node=SAMPLE_NODE, snap=found.snap, has_peers=True
+        disk, cluster=SAMPLE_CLUSTER, node=SAMPLE_NODE, snap=snapshot.snap, has_peers=True
     )
     wal.close()
     disk.shut()
@@ -165,11 +163,11 @@ def test_the_directory_of_a_member_opens_with_all_that_it_knew(tmp_path: Path) -
     assert [entry.index for entry in boot.entries] == [17, 18, 19, 20]
     assert boot.hard.commit == 20
     assert boot.hard.promised == Ballot(2, 2, SAMPLE_NODE)
-    assert boot.epoch == found.epoch
-    assert (found.epoch.number, found.epoch.engine, found.epoch.first) == (2, "paxos", 12)
+    assert boot.epoch == snapshot.epoch
+    assert (snapshot.epoch.number, snapshot.epoch.engine, snapshot.epoch.first) == (2, "paxos", 12)
 
 
-def test_a_directory_of_a_newer_version_is_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_newer_format_error_suggests_an_upgrade(tmp_path: Path) -> None:
     disk = sample(tmp_path)
     (name,) = [name for name in disk.names() if name.endswith(".log")]
     path = tmp_path / "data" / name

@@ -32,7 +32,7 @@ HEAD = SegmentHead(
 
 
 @given(HEADS)
-def test_a_segment_head_is_read_back_from_either_copy(head: SegmentHead) -> None:
+def test_head_is_read_from_either_copy(head: SegmentHead) -> None:
     data = encode_head(head)
 
     assert len(data) == BODY_START
@@ -43,7 +43,7 @@ def test_a_segment_head_is_read_back_from_either_copy(head: SegmentHead) -> None
 
 
 @given(st.integers(0, SECTOR * 8 - 1))
-def test_no_flipped_bit_in_a_segment_head_is_believed(bit: int) -> None:
+def test_any_flipped_bit_is_detected(bit: int) -> None:
     copy = bytearray(encode_head(HEAD)[:SECTOR])
     copy[bit // 8] ^= 1 << bit % 8
 
@@ -51,7 +51,7 @@ def test_no_flipped_bit_in_a_segment_head_is_believed(bit: int) -> None:
     assert decode_head(bytes(copy) + encode_head(HEAD)[SECTOR:]) == HEAD
 
 
-def test_a_newer_format_is_named_and_not_read() -> None:
+def test_newer_format_is_identified_but_not_decoded() -> None:
     data = bytearray(encode_head(HEAD))
     for start in (0, SECTOR):
         data[start + 8] = 3
@@ -63,6 +63,6 @@ def test_a_newer_format_is_named_and_not_read() -> None:
 
 
 @given(st.binary(max_size=2 * BODY_START))
-def test_no_bytes_make_the_reader_of_heads_raise(data: bytes) -> None:
+def test_arbitrary_bytes_raise_no_exception(data: bytes) -> None:
     decode_head(data)
     head_version(data)

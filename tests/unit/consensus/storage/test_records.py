@@ -75,9 +75,7 @@ def test_frames_are_read_back_in_order(records: list[Record]) -> None:
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.data())
-def test_damage_costs_the_frame_it_hits_and_no_other(
-    records: list[Record], data: st.DataObject
-) -> None:
+def test_corrupt_header_loses_only_its_frame(records: list[Record], data: st.DataObject) -> None:
     whole = list(map(framed, records))
     victim = data.draw(st.integers(0, len(whole) - 1))
     frame = bytearray(whole[victim])
@@ -92,7 +90,7 @@ def test_damage_costs_the_frame_it_hits_and_no_other(
 
 
 @given(st.binary(max_size=700), st.integers(-8, 800), st.integers(0, 800))
-def test_no_bytes_make_a_parser_raise(data: bytes, start: int, end: int) -> None:
+def test_arbitrary_bytes_raise_no_exception(data: bytes, start: int, end: int) -> None:
     batch_at(data, start, 1)
     next_batch(data, max(0, start), 1)
     body_at(data, max(0, start), end)
@@ -100,16 +98,14 @@ def test_no_bytes_make_a_parser_raise(data: bytes, start: int, end: int) -> None
 
 
 @given(RECORDS, st.binary(max_size=60), st.integers(0, 120))
-def test_no_mutilated_frame_makes_the_parser_raise(
-    record: Record, patch: bytes, offset: int
-) -> None:
+def test_overwritten_frame_raises_no_exception(record: Record, patch: bytes, offset: int) -> None:
     data = bytearray(framed(record))
     data[offset : offset + len(patch)] = patch
 
     body_at(bytes(data), 0, len(data) + 64)
 
 
-def test_a_rotten_entry_is_given_with_its_index_and_marked() -> None:
+def test_corrupt_entry_is_flagged_and_keeps_its_index() -> None:
     frame = bytearray(encode(5, Ballot(1, 1, 1), KIND_BATCH, b"payload", 0).frame)
     frame[50] ^= 1
 
@@ -122,7 +118,7 @@ def test_a_rotten_entry_is_given_with_its_index_and_marked() -> None:
     assert not part.is_sound
 
 
-def test_rotten_promises_are_no_promises() -> None:
+def test_corrupt_hard_state_is_not_decoded() -> None:
     frame = bytearray(encode_hard_state(HardState(Ballot(1, 2, 3), Ballot(1, 1, 3), 4, True)))
     frame[50] ^= 1
 
@@ -132,7 +128,7 @@ def test_rotten_promises_are_no_promises() -> None:
     assert (part.header.kind, part.record) == (KIND_HARD, None)
 
 
-def test_a_note_of_an_unknown_kind_is_not_sound() -> None:
+def test_record_of_an_unknown_kind_is_not_sound() -> None:
     frame = pack(KIND_HOLE + 1, 1, NO_BALLOT)
 
     (part,) = body_at(frame, 0, len(frame))
@@ -149,24 +145,24 @@ def test_filler_ends_a_body_and_garbage_is_a_gap() -> None:
     assert gap == Gap(len(frame), len(frame) + 100)
 
 
-def test_a_batch_header_holds_only_where_it_was_written_for() -> None:
+def test_batch_header_is_tied_to_its_segment_and_offset() -> None:
     header = encode_batch_header(77, SECTOR, 100, 3, 0, 9, frames_crc([b"abcd"]), 2)
     data = bytes(SECTOR) + header + bytes(SECTOR)
 
-    found = batch_at(data, SECTOR, 77)
+    batch = batch_at(data, SECTOR, 77)
 
-    assert found is not None
-    assert (found.frames, found.last, found.notes) == (3, 9, 2)
-    assert found.body == SECTOR + BATCH_HEADER_BYTES
-    assert found.end == 2 * SECTOR
+    assert batch is not None
+    assert (batch.frames, batch.last, batch.notes) == (3, 9, 2)
+    assert batch.body == SECTOR + BATCH_HEADER_BYTES
+    assert batch.end == 2 * SECTOR
     assert batch_at(data, SECTOR, 78) is None
     assert batch_at(header + data, 0, 77) is None
-    assert next_batch(data, 0, 77) == found
+    assert next_batch(data, 0, 77) == batch
     assert next_batch(data, SECTOR + 1, 77) is None
 
 
 @given(st.integers(0, BATCH_HEADER_BYTES * 8 - 1))
-def test_no_flipped_bit_in_a_batch_header_is_believed(bit: int) -> None:
+def test_any_flipped_bit_in_a_batch_header_is_detected(bit: int) -> None:
     header = bytearray(encode_batch_header(77, 0, 100, 3, 0, 9, 1, 0))
     header[bit // 8] ^= 1 << bit % 8
 
@@ -174,23 +170,23 @@ def test_no_flipped_bit_in_a_batch_header_is_believed(bit: int) -> None:
 
 
 @pytest.mark.parametrize("cut", range(8, SECTOR, 8))
-def test_a_sector_of_which_a_part_never_arrived_is_missing(cut: int) -> None:
+def test_partly_written_sector_is_missing(cut: int) -> None:
     full = b"x" * SECTOR
 
     assert sector_is_missing(full[:cut] + bytes(SECTOR - cut), 0, SECTOR)
     assert sector_is_missing(bytes(cut) + full[cut:], 0, SECTOR)
 
 
-def test_only_the_sectors_asked_about_count() -> None:
+def test_only_sectors_in_the_range_are_checked() -> None:
     data = b"x" * SECTOR + bytes(SECTOR) + b"x" * SECTOR
 
     assert not sector_is_missing(data, 0, SECTOR)
     assert sector_is_missing(data, 0, SECTOR + 1)
     assert not sector_is_missing(data, 2 * SECTOR + 5, 3 * SECTOR)
-    assert sector_is_missing(data, 2 * SECTOR, 3 * SECTOR + 1)  # beyond the end of the file
+    assert sector_is_missing(data, 2 * SECTOR, 3 * SECTOR + 1)  # Beyond the end of the file.
 
 
-def test_values_of_the_layout_are_frozen() -> None:
+def test_record_types_are_frozen() -> None:
     for kind in (Truncate, Hole, Frame, Gap):
         assert msgspec.structs.fields(kind)
         assert kind.__struct_config__.frozen

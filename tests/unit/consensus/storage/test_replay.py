@@ -3,7 +3,7 @@
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import Scribe, frames, opened, payload, segments
+from tests.unit.consensus.storage.fake_core import FakeCore, frames, opened, payload, segments
 from waypost._consensus.core.contract import (
     KIND_BATCH,
     Ballot,
@@ -19,12 +19,12 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData
 
 
-class Scene:
-    """A log with peers, of which whole batches can be lost below the watermark."""
+class MemberLog:
+    """The log of a cluster member, in which a test can destroy durable batches."""
 
     def __init__(self) -> None:
         self.disk = SimDisk()
-        self.scribe = Scribe()
+        self.fake = FakeCore()
         self.wal: Wal = opened(self.disk, segment_bytes=1 << 20, has_peers=True)[0]
 
     def write(self, *writes: Write) -> None:
@@ -46,241 +46,241 @@ class Scene:
         return opened(self.disk, snap or SnapshotMeta(0, Ballot(0, 0, 0), 0, 0), has_peers=True)[1]
 
 
-def test_entries_that_a_lost_batch_replaced_are_not_trusted() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3"))
-    scene.write(scene.scribe.commit(1))
-    scene.write(scene.scribe.replace(2, b"2'", b"3'"))
-    scene.write(scene.scribe.append(b"4'", sync=True))
-    scene.wal.mark()
-    scene.lose(2)
+def test_entries_replaced_by_a_lost_batch_are_faulty() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3"))
+    log.write(log.fake.commit(1))
+    log.write(log.fake.replace(2, b"2'", b"3'"))
+    log.write(log.fake.append(b"4'", sync=True))
+    log.wal.mark()
+    log.lose(2)
 
-    boot = scene.boot()
+    boot = log.boot()
 
-    assert boot.faulty == (2, 3)  # on disk stand 2 and 3, once acknowledged and then replaced
-    assert boot.entries[0].frame == scene.scribe.log[0].frame
-    assert boot.entries[3].frame == scene.scribe.log[3].frame
-    assert boot.suspect  # promises stood in the lost batch, and none came after it
+    assert boot.faulty == (2, 3)  # The disk has only the replaced versions.
+    assert boot.entries[0].frame == log.fake.log[0].frame
+    assert boot.entries[3].frame == log.fake.log[3].frame
+    assert boot.suspect  # The lost batch had the newest hard state.
 
 
-def test_later_promises_end_the_suspicion_but_not_the_doubt_in_entries() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3"))
-    scene.write(scene.scribe.replace(2, b"2'", b"3'"))
-    scene.write(scene.scribe.append(b"4'", hard=True))
-    scene.wal.mark()
-    scene.lose(1)
+def test_later_hard_state_clears_suspect_but_not_faulty_entries() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3"))
+    log.write(log.fake.replace(2, b"2'", b"3'"))
+    log.write(log.fake.append(b"4'", hard=True))
+    log.wal.mark()
+    log.lose(1)
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert boot.faulty == (1, 2, 3)
     assert not boot.suspect
-    assert boot.hard == scene.scribe.hard
+    assert boot.hard == log.fake.hard
 
 
-def test_the_chain_proves_that_a_lost_batch_replaced_nothing() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2"))
-    scene.write(scene.scribe.commit(0))
-    scene.write(scene.scribe.append(b"3", hard=True))
-    scene.wal.mark()
-    scene.lose(1)
+def test_chain_shows_that_a_lost_batch_replaced_nothing() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2"))
+    log.write(log.fake.commit(0))
+    log.write(log.fake.append(b"3", hard=True))
+    log.wal.mark()
+    log.lose(1)
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert boot.faulty == ()
     assert not boot.suspect
-    assert frames(boot) == scene.scribe.states[-1].frames
+    assert frames(boot) == log.fake.states[-1].frames
 
 
-def test_the_count_of_notes_proves_that_only_entries_were_lost() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", hard=True))
-    scene.write(scene.scribe.append(b"3", b"4"))
-    scene.write(scene.scribe.append(b"5"))
-    scene.wal.mark()
-    scene.lose(1)
+def test_note_count_shows_that_only_entries_were_lost() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", hard=True))
+    log.write(log.fake.append(b"3", b"4"))
+    log.write(log.fake.append(b"5"))
+    log.wal.mark()
+    log.lose(1)
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert boot.faulty == (3, 4)
     assert not boot.suspect
 
 
-def test_a_lost_batch_that_only_replaced_entries_is_noticed_by_the_count_of_notes() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    del scene.scribe.log[1:]
-    scene.scribe.round += 1
-    first = scene.scribe.append(b"2'", b"3'")
-    scene.write(Write(2, truncate=2, entries=first.entries))
-    scene.wal.mark()
-    scene.lose(1)
+def test_note_count_reveals_a_lost_truncation() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    del log.fake.log[1:]
+    log.fake.round += 1
+    first = log.fake.append(b"2'", b"3'")
+    log.write(Write(2, truncate=2, entries=first.entries))
+    log.wal.mark()
+    log.lose(1)
 
-    assert scene.boot().faulty == (1, 2, 3)
+    assert log.boot().faulty == (1, 2, 3)
 
 
-def test_entries_replaced_at_the_end_of_a_segment_are_not_trusted_by_the_next_one() -> None:
-    scene = Scene()
-    scene.wal = opened(scene.disk, segment_bytes=4096, has_peers=True)[0]
-    (file,) = segments(scene.disk)
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    scene.write(scene.scribe.replace(2, b"2'", b"3'"))
-    scene.write(scene.scribe.append(payload(5000, 1)))
-    assert len(segments(scene.disk)) == 2
-    scene.lose(1, file=file)
+def test_next_segment_reveals_a_lost_truncation() -> None:
+    log = MemberLog()
+    log.wal = opened(log.disk, segment_bytes=4096, has_peers=True)[0]
+    (file,) = segments(log.disk)
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    log.write(log.fake.replace(2, b"2'", b"3'"))
+    log.write(log.fake.append(payload(5000, 1)))
+    assert len(segments(log.disk)) == 2
+    log.lose(1, file=file)
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert boot.faulty == (1, 2, 3)
-    assert boot.entries[3].frame == scene.scribe.log[3].frame
+    assert boot.entries[3].frame == log.fake.log[3].frame
     assert not boot.suspect
 
 
-def test_no_batch_of_the_next_segment_clears_a_doubt_about_this_one() -> None:
-    scene = Scene()
-    scene.wal = opened(scene.disk, segment_bytes=4096, has_peers=True)[0]
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    scene.write(scene.scribe.replace(2, b"2'", b"3'"))
-    while len(segments(scene.disk)) == 1:
-        scene.write(scene.scribe.commit(0))
-    scene.lose(1, file=segments(scene.disk)[0])
+def test_batch_in_the_next_segment_does_not_clear_faults() -> None:
+    log = MemberLog()
+    log.wal = opened(log.disk, segment_bytes=4096, has_peers=True)[0]
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    log.write(log.fake.replace(2, b"2'", b"3'"))
+    while len(segments(log.disk)) == 1:
+        log.write(log.fake.commit(0))
+    log.lose(1, file=segments(log.disk)[0])
 
-    assert scene.boot().faulty == (1, 2, 3)
+    assert log.boot().faulty == (1, 2, 3)
 
 
-def test_doubt_in_entries_of_an_older_segment_outlives_the_segment_that_raised_it() -> None:
-    scene = Scene()
-    scene.wal = opened(scene.disk, segment_bytes=4096, has_peers=True)[0]
-    scene.write(scene.scribe.append(b"1", b"2", payload(1500, 1), hard=True))
-    scene.write(scene.scribe.append(payload(100, 2)))
-    scene.write(scene.scribe.replace(2, payload(1500, 3), payload(300, 4)))
-    scene.wal.mark()
-    assert len(segments(scene.disk)) == 2
-    scene.lose(0, file=segments(scene.disk)[1])
+def test_faults_in_an_older_segment_survive_restarts() -> None:
+    log = MemberLog()
+    log.wal = opened(log.disk, segment_bytes=4096, has_peers=True)[0]
+    log.write(log.fake.append(b"1", b"2", payload(1500, 1), hard=True))
+    log.write(log.fake.append(payload(100, 2)))
+    log.write(log.fake.replace(2, payload(1500, 3), payload(300, 4)))
+    log.wal.mark()
+    assert len(segments(log.disk)) == 2
+    log.lose(0, file=segments(log.disk)[1])
 
     for _ in range(3):
-        boot = scene.boot()
+        boot = log.boot()
         assert boot.faulty == (1, 2, 3)
         assert boot.suspect
 
 
-def test_the_head_of_the_next_segment_proves_that_nothing_was_replaced() -> None:
-    scene = Scene()
-    scene.wal = opened(scene.disk, segment_bytes=4096, has_peers=True)[0]
-    (file,) = segments(scene.disk)
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    scene.write(scene.scribe.commit(0))
-    scene.write(scene.scribe.append(payload(5000, 1)))
-    scene.lose(1, file=file)
+def test_next_segment_head_shows_that_nothing_was_replaced() -> None:
+    log = MemberLog()
+    log.wal = opened(log.disk, segment_bytes=4096, has_peers=True)[0]
+    (file,) = segments(log.disk)
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    log.write(log.fake.commit(0))
+    log.write(log.fake.append(payload(5000, 1)))
+    log.lose(1, file=file)
 
-    assert frames(scene.boot()) == scene.scribe.states[-1].frames
+    assert frames(log.boot()) == log.fake.states[-1].frames
 
 
-def test_nothing_proves_it_when_two_batches_in_a_row_are_lost_at_the_end() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", hard=True))
-    scene.write(scene.scribe.replace(1, b"1'"))
-    scene.write(scene.scribe.append(b"2'"))
-    scene.wal.mark()
-    scene.lose(1, 2)
+def test_losing_the_last_two_batches_makes_all_entries_faulty() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", hard=True))
+    log.write(log.fake.replace(1, b"1'"))
+    log.write(log.fake.append(b"2'"))
+    log.wal.mark()
+    log.lose(1, 2)
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert boot.faulty == (1, 2)
     assert boot.suspect
 
 
-def test_a_lost_cut_is_done_by_the_next_header_that_tells_where_the_log_ends() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    scene.write(scene.scribe.commit(1))
-    scene.write(scene.scribe.replace(2))
-    scene.wal.mark()
-    scene.lose(2)
+def test_lost_truncation_is_inferred_from_the_next_header() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    log.write(log.fake.commit(1))
+    log.write(log.fake.replace(2))
+    log.wal.mark()
+    log.lose(2)
 
-    boot = scene.boot()
+    boot = log.boot()
 
-    assert frames(boot) == scene.scribe.states[-1].frames
+    assert frames(boot) == log.fake.states[-1].frames
 
 
-def test_a_lost_mark_of_an_installed_snapshot_still_starts_the_log_behind_it() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", hard=True))
+def test_log_follows_an_installed_snapshot_whose_mark_is_lost() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", hard=True))
     snap = SnapshotMeta(1000, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
-    scene.write(Write(2, truncate=2, snap=snap))
+    log.write(Write(2, truncate=2, snap=snap))
     entry = encode(1001, Ballot(1, 7, 2), KIND_BATCH, b"x", snap.chain)
-    scene.write(Write(3, HardState(Ballot(1, 7, 2)), entries=(entry,)))
-    scene.wal.mark()
-    scene.lose(1)
+    log.write(Write(3, HardState(Ballot(1, 7, 2)), entries=(entry,)))
+    log.wal.mark()
+    log.lose(1)
 
-    boot = scene.boot(snap)
+    boot = log.boot(snap)
 
     assert frames(boot) == (entry.frame,)
     assert boot.faulty == ()
     with pytest.raises(CorruptData, match="Entries 1 to 1000 are in no snapshot"):
-        scene.boot()
+        log.boot()
 
 
-def test_an_installed_snapshot_starts_the_log_anew() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
+def test_installed_snapshot_replaces_the_log() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
     snap = SnapshotMeta(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
-    scene.write(Write(2, truncate=2, snap=snap))
+    log.write(Write(2, truncate=2, snap=snap))
     entry = encode(51, Ballot(1, 7, 2), KIND_BATCH, b"x", snap.chain)
-    scene.write(Write(3, entries=(entry,)))
+    log.write(Write(3, entries=(entry,)))
 
     for _ in range(2):
-        boot = scene.boot(snap)
+        boot = log.boot(snap)
         assert (boot.snap, frames(boot), boot.faulty) == (snap, (entry.frame,), ())
 
 
-def test_the_mark_of_a_snapshot_inside_the_log_keeps_the_log() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    _, write = scene.scribe.snapshot(2)
-    scene.write(write)
+def test_snapshot_mark_inside_the_log_keeps_the_entries() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", b"3", hard=True))
+    _, write = log.fake.snapshot(2)
+    log.write(write)
 
-    assert frames(scene.boot()) == scene.scribe.states[-1].frames
+    assert frames(log.boot()) == log.fake.states[-1].frames
 
 
 @pytest.mark.parametrize("sector", range(3))
-def test_a_garbled_sector_costs_what_is_in_it(sector: int) -> None:
-    scene = Scene()
+def test_garbled_sector_loses_only_its_entries(sector: int) -> None:
+    log = MemberLog()
     sizes = (300, 400, 350, 250)
-    scene.write(scene.scribe.append(*(payload(n, n) for n in sizes), hard=True))
-    scene.write(scene.scribe.append(b"end", hard=True))
-    scene.wal.mark()
-    (file,) = segments(scene.disk)
-    scene.disk.damage(file, BODY_START + sector * SECTOR, payload(SECTOR, 7))
+    log.write(log.fake.append(*(payload(n, n) for n in sizes), hard=True))
+    log.write(log.fake.append(b"end", hard=True))
+    log.wal.mark()
+    (file,) = segments(log.disk)
+    log.disk.damage(file, BODY_START + sector * SECTOR, payload(SECTOR, 7))
 
-    boot = scene.boot()
+    boot = log.boot()
 
     assert len(boot.entries) == 5
     assert 0 < len(boot.faulty) < 4
     for index, entry in enumerate(boot.entries, 1):
         if index not in boot.faulty:
-            assert entry.frame == scene.scribe.log[index - 1].frame
+            assert entry.frame == log.fake.log[index - 1].frame
 
 
-def test_a_wrong_chain_without_any_damage_is_not_trusted_either() -> None:
-    scene = Scene()
-    scene.write(scene.scribe.append(b"1", b"2", hard=True))
+def test_broken_chain_marks_earlier_entries_faulty() -> None:
+    log = MemberLog()
+    log.write(log.fake.append(b"1", b"2", hard=True))
     foreign_entry = encode(3, Ballot(1, 1, 1), KIND_BATCH, b"3", 0xBAD)
-    scene.write(Write(2, entries=(foreign_entry,)))
+    log.write(Write(2, entries=(foreign_entry,)))
 
-    wal, boot = opened(scene.disk, has_peers=True)
+    wal, boot = opened(log.disk, has_peers=True)
 
     assert boot.faulty == (1, 2)
     assert wal.notes[0].startswith("Entry 3 does not follow the previous entry")
 
 
-def test_a_log_that_is_cut_before_its_beginning_is_empty() -> None:
-    scene = Scene()
+def test_truncation_before_the_first_index_empties_the_log() -> None:
+    log = MemberLog()
     snap = SnapshotMeta(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
-    scene.write(Write(1, snap=snap))
-    scene.write(Write(2, truncate=40))
+    log.write(Write(1, snap=snap))
+    log.write(Write(2, truncate=40))
 
-    assert scene.boot(snap).entries == ()
+    assert log.boot(snap).entries == ()
     with pytest.raises(CorruptData, match="are in no snapshot"):
-        scene.boot()
+        log.boot()

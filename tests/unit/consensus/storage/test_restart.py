@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import (
+from tests.unit.consensus.storage.fake_core import (
     CLUSTER,
     NODE,
-    Scribe,
+    FakeCore,
     frames,
     opened,
     payload,
@@ -33,16 +33,16 @@ from waypost.errors import CorruptData, Invalid
 BALLOT = Ballot(1, 1, NODE)
 
 
-def written(batches: int = 12, size: int = 900) -> tuple[SimDisk, Scribe, Wal]:
-    """A log over several segments of 4 KB."""
-    disk, scribe = SimDisk(), Scribe()
+def written(batches: int = 12, size: int = 900) -> tuple[SimDisk, FakeCore, Wal]:
+    """Write a log that spans several segments of 4 KB."""
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     for number in range(batches):
-        wal.write([scribe.append(payload(size, number), hard=number == 0)])
-    return disk, scribe, wal
+        wal.write([fake.append(payload(size, number), hard=number == 0)])
+    return disk, fake, wal
 
 
-def test_an_empty_directory_is_an_empty_log() -> None:
+def test_empty_directory_opens_as_an_empty_log() -> None:
     disk = SimDisk()
 
     wal, boot = opened(disk)
@@ -52,30 +52,30 @@ def test_an_empty_directory_is_an_empty_log() -> None:
     assert segments(disk) == ["wal-0000000000000001.log"]
 
 
-def test_a_start_reads_what_was_written_and_not_the_space_that_is_reserved(tmp_path: Path) -> None:
-    disk, scribe = RealDisk(tmp_path), Scribe()
+def test_opening_does_not_load_preallocated_space(tmp_path: Path) -> None:
+    disk, fake = RealDisk(tmp_path), FakeCore()
     wal, _ = Wal.open(disk, cluster=CLUSTER, node=NODE)
-    wal.write([scribe.append(payload(900, 1))])
+    wal.write([fake.append(payload(900, 1))])
     wal.close()
 
     tracemalloc.start()
     try:
         wal, boot = Wal.open(disk, cluster=CLUSTER, node=NODE)
-        _, most = tracemalloc.get_traced_memory()
+        _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
         wal.close()
         disk.shut()
 
     assert len(boot.entries) == 1
-    assert most < 6 << 20
+    assert peak < 6 << 20
 
 
-def test_an_entry_that_ends_in_zeros_is_not_taken_for_reserved_space() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_trailing_zeros_of_an_entry_are_not_free_space() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=8 << 20)
-    zeros = (3 << 20) - BATCH_HEADER_BYTES - HEADER_BYTES  # its batch needs no filler
-    entry = scribe.append(bytes(zeros))
+    zeros = (3 << 20) - BATCH_HEADER_BYTES - HEADER_BYTES  # The batch needs no filler.
+    entry = fake.append(bytes(zeros))
     wal.write([entry])
 
     _, boot = opened(disk, segment_bytes=8 << 20)
@@ -83,7 +83,7 @@ def test_an_entry_that_ends_in_zeros_is_not_taken_for_reserved_space() -> None:
     assert boot.entries == entry.entries
 
 
-def test_another_nodes_directory_is_refused() -> None:
+def test_directory_of_another_node_is_rejected() -> None:
     disk, _, _ = written()
 
     with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, but this is node 2"):
@@ -92,7 +92,7 @@ def test_another_nodes_directory_is_refused() -> None:
         Wal.open(disk, cluster=7, node=NODE)
 
 
-def test_a_newer_format_is_refused_by_name() -> None:
+def test_newer_format_is_rejected() -> None:
     disk, _, _ = written(1)
     (file,) = segments(disk)
     for start in (0, SECTOR):
@@ -108,15 +108,15 @@ def test_a_newer_format_is_refused_by_name() -> None:
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_one_rotten_copy_of_a_head_does_no_harm(copy: int) -> None:
-    disk, scribe, _ = written()
+def test_one_corrupt_copy_of_a_head_is_harmless(copy: int) -> None:
+    disk, fake, _ = written()
     for file in segments(disk):
         disk.flip(file, copy * SECTOR + 20)
 
-    assert frames(opened(disk)[1]) == scribe.states[-1].frames
+    assert frames(opened(disk)[1]) == fake.states[-1].frames
 
 
-def test_the_newest_segment_without_a_head_stops_the_node() -> None:
+def test_newest_segment_without_a_head_stops_the_node() -> None:
     disk, _, _ = written()
     file = segments(disk)[-1]
     disk.damage(file, 0, bytes(2 * SECTOR))
@@ -126,7 +126,7 @@ def test_the_newest_segment_without_a_head_stops_the_node() -> None:
             opened(disk, has_peers=has_peers)
 
 
-def test_an_older_segment_without_a_head_is_a_missing_one() -> None:
+def test_older_segment_without_a_head_counts_as_missing() -> None:
     disk, _, _ = written()
     disk.damage(segments(disk)[1], 0, bytes(2 * SECTOR))
 
@@ -134,30 +134,30 @@ def test_an_older_segment_without_a_head_is_a_missing_one() -> None:
         opened(disk)
 
 
-def test_accepted_loss_goes_on_with_what_stands_before_a_missing_segment() -> None:
-    disk, scribe, _ = written()
+def test_accept_data_loss_keeps_entries_before_a_gap() -> None:
+    disk, fake, _ = written()
     disk.unlink(segments(disk)[2])
 
     wal, boot = opened(disk, accept_data_loss=True)
 
     assert 0 < len(boot.entries) < 12
-    assert frames(boot) == scribe.states[-1].frames[: len(boot.entries)]
-    scribe.restart(boot)
-    wal.write([scribe.append(b"on we go")])
-    assert frames(opened(disk)[1]) == scribe.states[-1].frames
+    assert frames(boot) == fake.states[-1].frames[: len(boot.entries)]
+    fake.restart(boot)
+    wal.write([fake.append(b"next")])
+    assert frames(opened(disk)[1]) == fake.states[-1].frames
 
 
-def test_accepted_loss_goes_on_without_the_newest_segment() -> None:
-    disk, scribe, _ = written()
+def test_accept_data_loss_drops_an_unreadable_newest_segment() -> None:
+    disk, fake, _ = written()
     disk.damage(segments(disk)[-1], 0, bytes(2 * SECTOR))
 
     _, boot = opened(disk, accept_data_loss=True)
 
     assert 0 < len(boot.entries) < 12
-    assert frames(boot) == scribe.states[-1].frames[: len(boot.entries)]
+    assert frames(boot) == fake.states[-1].frames[: len(boot.entries)]
 
 
-def test_accepted_loss_of_everything_leaves_the_snapshot() -> None:
+def test_accept_data_loss_keeps_the_snapshot() -> None:
     disk, _, _ = written(3)
     for file in segments(disk):
         disk.damage(file, 0, bytes(2 * SECTOR))
@@ -170,33 +170,33 @@ def test_accepted_loss_of_everything_leaves_the_snapshot() -> None:
     assert opened(disk, snap)[1] == boot
 
 
-def test_promises_of_a_lost_segment_still_count() -> None:
-    disk, scribe, wal = written()
-    wal.write([scribe.replace(12, b"x")])  # a higher round
+def test_accept_data_loss_keeps_the_newest_promise() -> None:
+    disk, fake, wal = written()
+    wal.write([fake.replace(12, b"x")])  # This raises the round.
     for number in range(5):
-        wal.write([scribe.append(payload(900, number))])
+        wal.write([fake.append(payload(900, number))])
     disk.unlink(segments(disk)[1])
 
     _, boot = opened(disk, accept_data_loss=True)
 
-    assert boot.hard.promised == scribe.hard.promised
+    assert boot.hard.promised == fake.hard.promised
 
 
-def test_a_snapshot_without_any_log_is_a_lost_log() -> None:
+def test_snapshot_without_a_log_is_rejected() -> None:
     snap = SnapshotMeta(7, BALLOT, KIND_BATCH, 5)
 
     with pytest.raises(CorruptData, match="a snapshot at 7 but no log"):
         opened(SimDisk(), snap)
 
 
-def test_a_single_nodes_log_never_ends_before_its_snapshot() -> None:
+def test_single_node_rejects_a_log_shorter_than_its_snapshot() -> None:
     disk, _, _ = written(3)
 
     with pytest.raises(CorruptData, match="The log ends at 3, before the snapshot at 7"):
         opened(disk, SnapshotMeta(7, BALLOT, KIND_BATCH, 5))
 
 
-def test_a_snapshot_that_peers_sent_counts_before_the_log_says_so() -> None:
+def test_member_accepts_a_snapshot_beyond_its_log() -> None:
     disk, _, _ = written(3)
     snap = SnapshotMeta(7, BALLOT, KIND_BATCH, 5)
 
@@ -206,7 +206,7 @@ def test_a_snapshot_that_peers_sent_counts_before_the_log_says_so() -> None:
     assert opened(disk, snap, has_peers=True)[1] == boot
 
 
-def test_a_snapshot_that_peers_sent_replaces_a_log_that_contradicts_it() -> None:
+def test_member_drops_a_log_that_conflicts_with_its_snapshot() -> None:
     disk, _, _ = written(3)
     snap = SnapshotMeta(2, Ballot(1, 9, 2), KIND_BATCH, 5)
 
@@ -217,21 +217,21 @@ def test_a_snapshot_that_peers_sent_replaces_a_log_that_contradicts_it() -> None
         opened(written(3)[0], snap)
 
 
-def test_an_older_snapshot_and_a_longer_log_give_the_same_state() -> None:
-    disk, scribe, wal = written()
-    older, write = scribe.snapshot(4)
+def test_log_opens_with_either_retained_snapshot() -> None:
+    disk, fake, wal = written()
+    older, write = fake.snapshot(4)
     wal.write([write])
-    newer, write = scribe.snapshot(9)
+    newer, write = fake.snapshot(9)
     wal.write([write])
     wal.drop_below(older.index)
 
-    assert frames(opened(disk, newer)[1]) == scribe.states[-1].frames[9:]
-    assert frames(opened(disk, older)[1]) == scribe.states[-1].frames[4:]
+    assert frames(opened(disk, newer)[1]) == fake.states[-1].frames[9:]
+    assert frames(opened(disk, older)[1]) == fake.states[-1].frames[4:]
 
 
-def test_no_snapshot_left_and_a_shortened_log_is_a_lost_state() -> None:
-    disk, scribe, wal = written()
-    _, write = scribe.snapshot(9)
+def test_compacted_log_without_a_snapshot_is_rejected() -> None:
+    disk, fake, wal = written()
+    _, write = fake.snapshot(9)
     wal.write([write])
     wal.drop_below(9)
 
@@ -239,11 +239,11 @@ def test_no_snapshot_left_and_a_shortened_log_is_a_lost_state() -> None:
         opened(disk)
 
 
-def test_a_log_shorter_than_what_it_knew_committed_has_lost_data() -> None:
+def test_log_shorter_than_its_commit_index_is_data_loss() -> None:
     disk = SimDisk()
-    scribe = Scribe()
+    fake = FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"1", b"2")])
+    wal.write([fake.append(b"1", b"2")])
     wal.write([Write(2, HardState(BALLOT, BALLOT, 5))])
 
     with pytest.raises(CorruptData, match="The log ends at 2, but entry 5 was committed"):
@@ -253,7 +253,7 @@ def test_a_log_shorter_than_what_it_knew_committed_has_lost_data() -> None:
     assert (boot.hard.commit, boot.suspect) == (2, False)
 
 
-def test_a_node_that_is_left_alone_in_doubt_stays_in_doubt() -> None:
+def test_suspect_log_does_not_open_without_peers() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, has_peers=True)
     wal.write([Write(1, HardState(BALLOT, suspect=True))])
@@ -262,7 +262,7 @@ def test_a_node_that_is_left_alone_in_doubt_stays_in_doubt() -> None:
         opened(disk)
 
 
-def test_doubt_ends_when_the_core_says_so() -> None:
+def test_later_hard_state_clears_the_suspect_flag() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, has_peers=True)
     wal.write([Write(1, HardState(BALLOT, suspect=True))])
@@ -271,7 +271,7 @@ def test_doubt_ends_when_the_core_says_so() -> None:
     assert not opened(disk)[1].suspect
 
 
-def test_half_made_segments_are_removed() -> None:
+def test_unfinished_segments_are_removed() -> None:
     disk, _, wal = written(1)
     wal.prepare()
     assert any(name.endswith(".tmp") for name in disk.names())
@@ -281,7 +281,7 @@ def test_half_made_segments_are_removed() -> None:
     assert [name[-4:] for name in disk.names() if name.startswith("wal-")] == [".log"]
 
 
-def test_files_of_others_are_left_alone() -> None:
+def test_unrelated_files_are_kept() -> None:
     disk, _, _ = written(1)
     disk.create("node.json", 5)
     disk.create("snap-0000000000000001.tmp", 5)
@@ -291,40 +291,38 @@ def test_files_of_others_are_left_alone() -> None:
     assert {"node.json", "snap-0000000000000001.tmp"} <= set(disk.names())
 
 
-def test_every_start_copies_the_newest_segment_into_a_new_file() -> None:
-    disk, scribe, _ = written()
+def test_opening_copies_the_newest_segment_to_a_new_file() -> None:
+    disk, fake, _ = written()
     before = segments(disk)
 
     opened(disk)
 
     assert segments(disk)[:-1] == before[:-1]
     assert segments(disk)[-1] > before[-1]
-    assert frames(opened(disk)[1]) == scribe.states[-1].frames
+    assert frames(opened(disk)[1]) == fake.states[-1].frames
 
 
 def test_entries_read_after_a_failed_fsync_are_durable() -> None:
-    disk, scribe, wal = written(2)
+    disk, fake, wal = written(2)
     disk.fail("sync")
     with pytest.raises(Exception, match="failed"):
-        wal.write([scribe.append(payload(900, 50))])
-    disk.kill()  # the process dies, the cache lives on and is marked clean
+        wal.write([fake.append(payload(900, 50))])
+    disk.kill()  # The page cache survives, and its pages are marked clean.
 
     _, boot = opened(disk)
-    disk.crash(lambda n: 1)  # lose all that is not durable
+    disk.crash(lambda n: 1)  # Lose every sector that was not synced.
 
     assert frames(opened(disk)[1]) == frames(boot)
 
 
-def test_the_log_of_a_large_segment_is_copied_in_several_batches(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_large_segment_survives_being_copied() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=16 << 20)
     for number in range(6):
-        wal.write([scribe.append(payload(1 << 20, number))])
+        wal.write([fake.append(payload(1 << 20, number))])
 
     for _ in range(2):
-        assert frames(opened(disk, segment_bytes=16 << 20)[1]) == scribe.states[-1].frames
+        assert frames(opened(disk, segment_bytes=16 << 20)[1]) == fake.states[-1].frames
 
 
 @pytest.mark.parametrize("batches", [1, 12])
@@ -351,9 +349,9 @@ def test_truncated_segment_is_not_mistaken_for_a_torn_write(size: int, is_lost: 
 
 
 def test_applied_index_is_stored_by_writes_and_by_idle_marks() -> None:
-    disk, scribe, wal = written(2, 10)
+    disk, fake, wal = written(2, 10)
 
-    wal.write([scribe.append(b"c")], applied=2)
+    wal.write([fake.append(b"c")], applied=2)
     wal, boot = opened(disk)
     assert boot.hard.commit == 2
 

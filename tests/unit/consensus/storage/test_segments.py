@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import (
-    Scribe,
+from tests.unit.consensus.storage.fake_core import (
+    FakeCore,
     State,
     calls_of,
     opened,
@@ -20,34 +20,34 @@ from tests.unit.consensus.storage.scribe import (
 from waypost.errors import ReadOnly, StorageFailed
 
 
-def test_a_full_segment_is_sealed_and_the_prepared_one_taken() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_rotation_uses_the_prepared_segment() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     wal.prepare()
     calls = calls_of(disk)
 
     for number in range(3):
-        wal.write([scribe.append(payload(1300, number))])
+        wal.write([fake.append(payload(1300, number))])
 
     assert "create" not in calls
     assert len(segments(disk)) == 2
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_the_next_segment_is_asked_for_when_half_of_this_one_is_used() -> None:
-    scribe = Scribe()
+def test_next_segment_is_needed_at_half_capacity() -> None:
+    fake = FakeCore()
     wal, _ = opened(SimDisk(), segment_bytes=8192)
     requests: list[bool] = []
     for number in range(6):
         requests.append(wal.needs_segment)
-        wal.write([scribe.append(payload(900, number))])
+        wal.write([fake.append(payload(900, number))])
     wal.prepare()
 
     assert requests == [False, False, False, True, True, True]
     assert not wal.needs_segment
 
 
-def test_a_prepared_segment_is_filled_with_zeros_that_are_durable() -> None:
+def test_prepared_segment_is_zeroed_and_synced() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, segment_bytes=3 << 20)
     written: list[str] = []
@@ -58,93 +58,93 @@ def test_a_prepared_segment_is_filled_with_zeros_that_are_durable() -> None:
     assert written == ["create", "sync"] + ["write", "sync"] * 3
 
 
-def test_a_disk_that_fails_while_a_segment_is_prepared_ends_the_log() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_failure_while_preparing_a_segment_stops_the_log() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     disk.fail("sync", nth=2)
 
     with pytest.raises(StorageFailed, match="preparing a segment failed"):
         wal.prepare()
     with pytest.raises(StorageFailed):
-        wal.write([scribe.append(b"a")])
+        wal.write([fake.append(b"a")])
 
 
-def test_a_segment_is_made_on_the_spot_when_none_was_prepared() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_rotation_creates_a_segment_if_none_is_prepared() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
 
     for number in range(9):
-        wal.write([scribe.append(payload(1300, number))])
+        wal.write([fake.append(payload(1300, number))])
 
     assert len(segments(disk)) > 3
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_a_batch_larger_than_a_segment_gets_one_of_its_own_size() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_batch_may_be_larger_than_a_segment() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     wal.prepare()
 
-    wal.write([scribe.append(payload(50_000, 1))])
-    wal.write([scribe.append(b"after")])
+    wal.write([fake.append(payload(50_000, 1))])
+    wal.write([fake.append(b"after")])
 
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_lazy_writes_are_durable_before_the_next_segment_says_that_they_are() -> None:
+def test_rotation_syncs_earlier_unsynced_writes() -> None:
     for seed in range(10):
-        disk, scribe = SimDisk(), Scribe()
+        disk, fake = SimDisk(), FakeCore()
         wal, _ = opened(disk, segment_bytes=4096)
-        wal.write([scribe.append(payload(2000, 1), sync=False)])
-        wal.write([scribe.append(payload(2000, 2))])  # goes to the next segment
+        wal.write([fake.append(payload(2000, 1), sync=False)])
+        wal.write([fake.append(payload(2000, 2))])  # This starts the next segment.
         assert len(segments(disk)) == 2
 
         disk.crash(random.Random(seed).randrange)
 
-        assert read_back(disk).frames == scribe.states[-1].frames
+        assert read_back(disk).frames == fake.states[-1].frames
 
 
 @pytest.mark.parametrize("nth", [1, 2, 3])
-def test_a_failed_sync_while_a_segment_starts_loses_nothing_that_was_reported(nth: int) -> None:
+def test_failed_sync_during_rotation_loses_no_durable_write(nth: int) -> None:
     for power in (False, True):
-        disk, scribe = SimDisk(), Scribe()
+        disk, fake = SimDisk(), FakeCore()
         wal, _ = opened(disk, segment_bytes=4096)
-        wal.write([scribe.append(payload(2000, 1), hard=True)])
+        wal.write([fake.append(payload(2000, 1), hard=True)])
         disk.fail("sync", nth=nth)
 
         with contextlib.suppress(StorageFailed):
-            wal.write([scribe.append(payload(2000, 2))])
+            wal.write([fake.append(payload(2000, 2))])
         durable = wal.durable_seq
         if power:
             disk.crash(lambda n: 1)
         else:
             disk.kill()
 
-        assert read_back(disk) in scribe.states[durable:]
+        assert read_back(disk) in fake.states[durable:]
 
 
 @pytest.mark.parametrize("operation", ["rename", "sync_names"])
-def test_a_failure_while_a_segment_gets_its_name_ends_the_log(operation: str) -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_failure_while_renaming_a_segment_stops_the_log(operation: str) -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     disk.fail(operation)
 
     with pytest.raises(StorageFailed, match=r"writing wal-\w+\.log failed"):
-        wal.write([scribe.append(payload(9000, 1))])
+        wal.write([fake.append(payload(9000, 1))])
 
 
 def log_files(disk: SimDisk) -> list[str]:
     return [name for name in disk.names() if name.startswith("wal-")]
 
 
-def filled(disk: SimDisk) -> None:
+def fill_disk(disk: SimDisk) -> None:
     disk.capacity = disk.used
 
 
-def test_a_full_disk_shows_while_the_next_segment_is_prepared() -> None:
+def test_prepare_reports_a_full_disk() -> None:
     disk = SimDisk()
     wal, _ = opened(disk)
-    filled(disk)
+    fill_disk(disk)
 
     with pytest.raises(ReadOnly, match=r"no room for a log segment of 8192 bytes\. Free some"):
         wal.prepare()
@@ -155,34 +155,34 @@ def test_a_full_disk_shows_while_the_next_segment_is_prepared() -> None:
     assert len(log_files(disk)) == 2
 
 
-def test_on_a_full_disk_everything_that_is_reserved_is_still_written() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_full_disk_allows_writes_to_preallocated_space() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     wal.prepare()
-    filled(disk)
+    fill_disk(disk)
 
     with pytest.raises(ReadOnly):
         for number in range(100):
-            write = scribe.append(payload(900, number), hard=number == 0)
+            write = fake.append(payload(900, number), hard=number == 0)
             wal.write([write])
 
-    assert len(scribe.states) > 4
+    assert len(fake.states) > 4
     assert len(segments(disk)) == 2
     disk.kill()
-    assert read_back_of_full(disk) == scribe.states[-2]
+    assert free_disk_and_read_back(disk) == fake.states[-2]
 
 
-def read_back_of_full(disk: SimDisk) -> State:
+def free_disk_and_read_back(disk: SimDisk) -> State:
     disk.capacity = None
     return read_back(disk)
 
 
-def test_a_write_refused_for_space_has_done_nothing_and_may_be_made_later() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_write_refused_for_lack_of_space_can_be_retried() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
-    wal.write([scribe.append(payload(2000, 1), hard=True)])
-    filled(disk)
-    refused = scribe.append(payload(2000, 2))
+    wal.write([fake.append(payload(2000, 1), hard=True)])
+    fill_disk(disk)
+    refused = fake.append(payload(2000, 2))
     calls = calls_of(disk)
 
     for _ in range(2):
@@ -193,107 +193,107 @@ def test_a_write_refused_for_space_has_done_nothing_and_may_be_made_later() -> N
     disk.capacity = None
 
     assert wal.write([refused]) == 2
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_a_full_disk_in_the_middle_of_a_batch_is_a_failed_disk() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_full_disk_during_a_batch_stops_the_log() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     disk.fail("write", errno=errno.ENOSPC)
 
     with pytest.raises(StorageFailed, match="No space left"):
-        wal.write([scribe.append(b"a")])
+        wal.write([fake.append(b"a")])
 
 
-def test_a_node_with_a_nearly_full_disk_still_starts() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_log_opens_on_a_nearly_full_disk() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=1 << 20)
-    wal.write([scribe.append(b"a", hard=True)])
-    filled(disk)
+    wal.write([fake.append(b"a", hard=True)])
+    fill_disk(disk)
     assert disk.capacity is not None
     disk.capacity += 100_000
 
     wal, boot = opened(disk, segment_bytes=1 << 20)
 
-    assert State(boot.entries, boot.hard) == scribe.states[-1]
+    assert State(boot.entries, boot.hard) == fake.states[-1]
     with pytest.raises(ReadOnly):
         for number in range(2000):
             disk.capacity = disk.used
-            wal.write([scribe.append(payload(900, number))])
+            wal.write([fake.append(payload(900, number))])
 
 
-def test_a_new_log_on_a_full_disk_is_refused() -> None:
+def test_new_log_on_a_full_disk_is_refused() -> None:
     with pytest.raises(ReadOnly, match="Free some space"):
         opened(SimDisk(capacity=0))
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_log_continues_in_its_segment_on_a_full_disk(seed: int) -> None:
-    disk, scribe = SimDisk(), Scribe()
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a", hard=True)])
+    wal.write([fake.append(b"a", hard=True)])
     disk.fail("sync")
     with pytest.raises(StorageFailed):
-        wal.write([scribe.append(payload(900, 1))])
+        wal.write([fake.append(payload(900, 1))])
     disk.kill()
-    filled(disk)
+    fill_disk(disk)
 
     wal, boot = opened(disk)
-    scribe.restart(boot)
-    wal.write([scribe.append(b"c")])
+    fake.restart(boot)
+    wal.write([fake.append(b"c")])
     disk.crash(random.Random(seed).randrange)
 
-    assert len(scribe.log) == 3
-    assert read_back_of_full(disk) == scribe.states[-1]
+    assert len(fake.log) == 3
+    assert free_disk_and_read_back(disk) == fake.states[-1]
 
 
-def test_log_that_cannot_be_continued_is_read_only_until_there_is_space() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_torn_log_on_a_full_disk_is_read_only_until_space_is_freed() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a", hard=True)])
+    wal.write([fake.append(b"a", hard=True)])
     disk.damage(segments(disk)[-1], 4096, b"the rest of a torn write")
-    filled(disk)
+    fill_disk(disk)
 
     wal, boot = opened(disk)
-    assert State(boot.entries, boot.hard) == scribe.states[-1]
-    write = scribe.append(b"b")
+    assert State(boot.entries, boot.hard) == fake.states[-1]
+    write = fake.append(b"b")
     with pytest.raises(ReadOnly):
         wal.write([write])
 
     disk.capacity = None
     wal.prepare()
     wal.write([write])
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_the_next_segment_is_prepared_on_another_thread_while_writes_go_on() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_writes_continue_while_a_segment_is_prepared() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=8192)
-    stalled, go_on = threading.Event(), threading.Event()
+    stalled, resume = threading.Event(), threading.Event()
     main = threading.get_ident()
 
     def stall(operation: str, name: str) -> None:
         if operation == "create" and threading.get_ident() != main:
             stalled.set()
-            assert go_on.wait(10)
+            assert resume.wait(10)
 
     disk.before = stall
     thread = threading.Thread(target=wal.prepare)
     thread.start()
     assert stalled.wait(10)
     for number in range(3):
-        wal.write([scribe.append(payload(900, number))])
-    go_on.set()
+        wal.write([fake.append(payload(900, number))])
+    resume.set()
     thread.join()
 
     assert len(log_files(disk)) == 2
-    assert read_back(disk).frames == scribe.states[-1].frames
+    assert read_back(disk).frames == fake.states[-1].frames
 
 
-def test_a_full_disk_shows_also_where_reserving_did_not_help() -> None:
+def test_prepare_reports_a_full_disk_after_allocation_succeeded() -> None:
     disk = SimDisk()
     wal, _ = opened(disk)
-    disk.fail("write", errno=errno.ENOSPC)  # as copy-on-write file systems do
+    disk.fail("write", errno=errno.ENOSPC)  # Copy-on-write file systems do this.
 
     with pytest.raises(ReadOnly):
         wal.prepare()

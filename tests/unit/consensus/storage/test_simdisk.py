@@ -16,7 +16,7 @@ def disk_with(name: str = "a", size: int = 4 * SECTOR) -> tuple[SimDisk, int]:
     return disk, file
 
 
-def test_bytes_that_nobody_wrote_are_zeros_and_reads_end_with_the_file() -> None:
+def test_unwritten_bytes_are_zeros_and_reads_stop_at_the_end() -> None:
     disk, file = disk_with(size=10)
 
     assert disk.read(file, 4, 100) == bytes(6)
@@ -34,7 +34,7 @@ def test_synced_bytes_survive_every_crash() -> None:
         assert disk.peek("a") == bytes(100) + b"x" * 700 + b"y" * 700 + bytes(548)
 
 
-def test_unsynced_sectors_are_kept_lost_or_torn_each_on_its_own() -> None:
+def test_unsynced_sectors_are_kept_lost_or_torn() -> None:
     new = b"n" * SECTOR
     old = bytes(SECTOR)
     seen: set[str] = set()
@@ -54,7 +54,7 @@ def test_unsynced_sectors_are_kept_lost_or_torn_each_on_its_own() -> None:
     assert seen == {"kept", "lost", "torn"}
 
 
-def test_torn_sectors_mix_with_what_was_durable_before_and_not_with_zeros() -> None:
+def test_torn_sector_mixes_old_and_new_data() -> None:
     for seed in range(30):
         disk, file = disk_with(size=SECTOR)
         disk.write(file, (b"o" * SECTOR,), 0)
@@ -66,7 +66,7 @@ def test_torn_sectors_mix_with_what_was_durable_before_and_not_with_zeros() -> N
         assert set(disk.peek("a")) <= set(b"on")
 
 
-def test_names_that_are_not_synced_may_be_lost_and_removals_may_be_undone() -> None:
+def test_crash_may_undo_unsynced_creates_and_unlinks() -> None:
     created: set[bool] = set()
     removed: set[bool] = set()
     for seed in range(30):
@@ -92,21 +92,21 @@ def test_synced_names_survive() -> None:
         assert disk.names() == ["b"]
 
 
-def test_a_failed_sync_loses_the_sectors_although_they_can_still_be_read() -> None:
+def test_failed_sync_loses_data_that_is_still_readable() -> None:
     disk, file = disk_with()
     disk.write(file, (b"n" * SECTOR,), 0)
     disk.fail("sync")
 
     with pytest.raises(OSError, match=r"\[Errno 5\]"):
         disk.sync(file)
-    disk.sync(file)  # a retry that lies, as every kernel's does
+    disk.sync(file)  # As on a real kernel, the retry succeeds without writing.
     assert disk.peek("a")[:SECTOR] == b"n" * SECTOR
     disk.crash(lambda n: 0)
 
     assert disk.peek("a")[:SECTOR] == bytes(SECTOR)
 
 
-def test_the_death_of_the_process_loses_nothing_that_was_written() -> None:
+def test_process_kill_keeps_unsynced_data() -> None:
     disk, file = disk_with()
     disk.write(file, (b"n" * SECTOR,), 0)
 
@@ -117,7 +117,7 @@ def test_the_death_of_the_process_loses_nothing_that_was_written() -> None:
         disk.read(file, 0, 1)
 
 
-def test_the_nth_call_fails_with_the_error_asked_for() -> None:
+def test_injected_error_hits_only_the_nth_call() -> None:
     disk, file = disk_with()
     disk.fail("write", nth=3, errno=errno.ENOSPC)
 
@@ -129,7 +129,7 @@ def test_the_nth_call_fails_with_the_error_asked_for() -> None:
     assert disk.read(file, 0, 1) == b"4"
 
 
-def test_a_full_disk_refuses_files_and_growth_and_nothing_that_was_reserved() -> None:
+def test_full_disk_refuses_only_new_allocations() -> None:
     disk = SimDisk(capacity=1000)
     file = disk.create("a", 900)
 
@@ -142,7 +142,7 @@ def test_a_full_disk_refuses_files_and_growth_and_nothing_that_was_reserved() ->
     disk.create("b", 200)
 
 
-def test_when_the_power_is_gone_every_call_says_so() -> None:
+def test_every_call_fails_after_a_power_loss() -> None:
     disk, file = disk_with()
     disk.cut_after(1)
 
@@ -154,7 +154,7 @@ def test_when_the_power_is_gone_every_call_says_so() -> None:
     assert disk.names() == ["a"]
 
 
-def test_a_hook_sees_every_call_before_it_happens() -> None:
+def test_hook_is_called_before_each_operation() -> None:
     disk, file = disk_with()
     calls: list[tuple[str, str]] = []
     disk.before = lambda operation, name: calls.append((operation, name))
@@ -165,7 +165,7 @@ def test_a_hook_sees_every_call_before_it_happens() -> None:
     assert calls == [("write", "a"), ("sync", "a")]
 
 
-def test_rot_is_on_the_medium_and_stays() -> None:
+def test_corruption_survives_a_crash() -> None:
     disk, _ = disk_with()
 
     disk.flip("a", 600, 0x80)
@@ -174,7 +174,7 @@ def test_rot_is_on_the_medium_and_stays() -> None:
     assert disk.peek("a")[600] == 0x80
 
 
-def test_the_same_seed_crashes_the_same_way() -> None:
+def test_crash_is_deterministic() -> None:
     def run() -> list[tuple[str, bytes]]:
         disk, file = disk_with()
         disk.write(file, (random.Random(1).randbytes(2000),), 13)
@@ -185,7 +185,7 @@ def test_the_same_seed_crashes_the_same_way() -> None:
     assert run() == run()
 
 
-def test_a_length_that_was_never_synced_may_be_lost() -> None:
+def test_unsynced_file_length_may_be_lost() -> None:
     sizes: set[int] = set()
     for seed in range(20):
         disk = SimDisk()
@@ -197,7 +197,7 @@ def test_a_length_that_was_never_synced_may_be_lost() -> None:
     assert sizes == {0, 100}
 
 
-def test_names_are_files_as_on_a_real_disk() -> None:
+def test_create_and_open_raise_the_real_os_errors() -> None:
     disk, _ = disk_with()
 
     with pytest.raises(FileExistsError):

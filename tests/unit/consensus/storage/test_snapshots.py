@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.scribe import CLUSTER, EPOCH, NODE, payload
+from tests.unit.consensus.storage.fake_core import CLUSTER, EPOCH, NODE, payload
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
@@ -20,18 +20,18 @@ from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 BALLOT = Ballot(3, 2, 1)
 ENCODED_EPOCH = encode_epoch(EPOCH)
 BODY = 72 + len(ENCODED_EPOCH)
-"""Where the first chunk begins."""
+"""The offset of the first chunk."""
 
 
 def snap_at(index: int) -> SnapshotMeta:
     return SnapshotMeta(index, BALLOT, KIND_BATCH, index * 7)
 
 
-def stored(disk: SimDisk) -> SnapshotStore:
+def open_store(disk: SimDisk) -> SnapshotStore:
     return SnapshotStore(disk, cluster=CLUSTER, node=NODE)
 
 
-def taken(store: SnapshotStore, index: int, *chunks: bytes) -> SnapshotMeta:
+def write_snapshot(store: SnapshotStore, index: int, *chunks: bytes) -> SnapshotMeta:
     writer = store.begin(snap_at(index), EPOCH)
     for chunk in chunks:
         writer.add(chunk)
@@ -39,15 +39,15 @@ def taken(store: SnapshotStore, index: int, *chunks: bytes) -> SnapshotMeta:
 
 
 def newest(disk: SimDisk) -> tuple[SnapshotMeta, list[bytes]] | None:
-    found = stored(disk).newest()
-    return None if found is None else (found.snap, list(found.chunks))
+    snapshot = open_store(disk).newest()
+    return None if snapshot is None else (snapshot.snap, list(snapshot.chunks))
 
 
 @given(st.lists(st.binary(min_size=1, max_size=200), max_size=6), st.booleans())
 def test_finished_snapshot_survives_a_power_loss(chunks: list[bytes], is_seal: bool) -> None:
     disk = SimDisk()
     snap = SnapshotMeta(9, BALLOT, KIND_SEAL if is_seal else KIND_BATCH, 0xFFFFFFFF)
-    writer = stored(disk).begin(snap, EPOCH)
+    writer = open_store(disk).begin(snap, EPOCH)
     for chunk in chunks:
         writer.add(chunk)
 
@@ -56,16 +56,16 @@ def test_finished_snapshot_survives_a_power_loss(chunks: list[bytes], is_seal: b
     assert newest(disk) == (snap, chunks)
 
 
-def test_an_empty_directory_has_no_snapshot() -> None:
-    store = stored(SimDisk())
+def test_empty_directory_has_no_snapshot() -> None:
+    store = open_store(SimDisk())
 
     assert store.newest() is None
     assert store.floor == 0
 
 
-def test_the_layout_is_the_documented_one() -> None:
+def test_snapshot_has_the_documented_layout() -> None:
     disk = SimDisk()
-    taken(stored(disk), 5, b"abc", b"defg")
+    write_snapshot(open_store(disk), 5, b"abc", b"defg")
 
     data = disk.peek("snap-0000000000000005.snap")
 
@@ -79,24 +79,24 @@ def test_the_layout_is_the_documented_one() -> None:
     assert data[-32:] == hashlib.sha256(b"abcdefg").digest()
 
 
-def test_the_two_newest_are_kept_and_the_floor_is_the_older_one() -> None:
+def test_two_snapshots_are_kept_and_the_older_sets_the_floor() -> None:
     disk = SimDisk()
-    store = stored(disk)
+    store = open_store(disk)
     floors: list[int] = []
     for index in (10, 20, 30):
-        taken(store, index, b"x")
+        write_snapshot(store, index, b"x")
         floors.append(store.floor)
 
     assert floors == [0, 10, 20]
     assert disk.names() == ["snap-000000000000001e.snap", "snap-0000000000000014.snap"][::-1]
-    assert stored(disk).floor == 20
+    assert open_store(disk).floor == 20
 
 
-def test_a_snapshot_at_the_same_index_replaces_the_one_before() -> None:
+def test_snapshot_at_the_same_index_is_replaced() -> None:
     disk = SimDisk()
-    store = stored(disk)
-    taken(store, 10, b"old")
-    taken(store, 10, b"new")
+    store = open_store(disk)
+    write_snapshot(store, 10, b"old")
+    write_snapshot(store, 10, b"new")
 
     assert store.floor == 0
     assert newest(disk) == (snap_at(10), [b"new"])
@@ -105,27 +105,27 @@ def test_a_snapshot_at_the_same_index_replaces_the_one_before() -> None:
 @pytest.mark.parametrize(
     "offset", [0, 9, 14, 30, 72, BODY, BODY + 2, BODY + 8, 900, 1100, -1, -30, -60]
 )
-def test_a_rotten_snapshot_gives_way_to_the_one_before(offset: int) -> None:
+def test_corrupt_snapshot_falls_back_to_the_previous_one(offset: int) -> None:
     disk = SimDisk()
-    store = stored(disk)
-    taken(store, 10, b"older")
-    taken(store, 20, payload(1000, 1), payload(500, 2))
+    store = open_store(disk)
+    write_snapshot(store, 10, b"older")
+    write_snapshot(store, 20, payload(1000, 1), payload(500, 2))
     name = "snap-0000000000000014.snap"
     disk.flip(name, offset % len(disk.peek(name)), 4)
 
-    store = stored(disk)
-    found = store.newest()
+    store = open_store(disk)
+    snapshot = store.newest()
 
-    assert found is not None
-    assert (found.snap, list(found.chunks)) == (snap_at(10), [b"older"])
+    assert snapshot is not None
+    assert (snapshot.snap, list(snapshot.chunks)) == (snap_at(10), [b"older"])
     assert len(store.notes) == 1
     assert store.notes[0].startswith(f"Cannot read {name} at offset ")
-    assert store.floor == 0  # one good snapshot is left: the log must keep what it needs
+    assert store.floor == 0  # With only one snapshot left, the log must not be compacted.
 
 
-def test_no_flipped_bit_anywhere_is_believed() -> None:
+def test_any_flipped_bit_is_detected() -> None:
     disk = SimDisk()
-    taken(stored(disk), 20, payload(50, 1), payload(30, 2))
+    write_snapshot(open_store(disk), 20, payload(50, 1), payload(30, 2))
     name = "snap-0000000000000014.snap"
     for offset in range(len(disk.peek(name))):
         disk.flip(name, offset, 0x20)
@@ -134,9 +134,9 @@ def test_no_flipped_bit_anywhere_is_believed() -> None:
     assert newest(disk) is not None
 
 
-def test_a_snapshot_cut_short_or_with_something_behind_it_is_not_believed() -> None:
+def test_truncated_or_extended_snapshot_is_skipped() -> None:
     disk = SimDisk()
-    taken(stored(disk), 20, payload(50, 1), payload(30, 2))
+    write_snapshot(open_store(disk), 20, payload(50, 1), payload(30, 2))
     data = disk.peek("snap-0000000000000014.snap")
     for size in (0, 10, 71, 72, BODY, BODY + 8, BODY + 68, len(data) - 1, len(data) + 1):
         other = SimDisk()
@@ -145,9 +145,9 @@ def test_a_snapshot_cut_short_or_with_something_behind_it_is_not_believed() -> N
         assert newest(other) is None
 
 
-def test_swapped_chunks_are_not_believed() -> None:
+def test_swapped_chunks_are_detected() -> None:
     disk = SimDisk()
-    taken(stored(disk), 20, b"a" * 40, b"b" * 40)
+    write_snapshot(open_store(disk), 20, b"a" * 40, b"b" * 40)
     name = "snap-0000000000000014.snap"
     data = disk.peek(name)
     disk.damage(name, BODY, data[BODY + 48 : BODY + 96] + data[BODY : BODY + 48])
@@ -156,9 +156,9 @@ def test_swapped_chunks_are_not_believed() -> None:
 
 
 @given(st.binary(max_size=400))
-def test_no_bytes_make_reading_raise(data: bytes) -> None:
+def test_arbitrary_bytes_raise_no_exception(data: bytes) -> None:
     disk = SimDisk()
-    taken(stored(disk), 20, b"chunk")
+    write_snapshot(open_store(disk), 20, b"chunk")
     whole = disk.peek("snap-0000000000000014.snap")
     for body in (data, whole[:BODY] + data, whole[:60] + data):
         other = SimDisk()
@@ -167,24 +167,24 @@ def test_no_bytes_make_reading_raise(data: bytes) -> None:
         newest(other)
 
 
-def test_no_rotten_snapshot_outlives_the_next_ones() -> None:
+def test_next_snapshot_deletes_a_corrupt_one() -> None:
     disk = SimDisk()
-    taken(stored(disk), 10, b"x")
-    taken(stored(disk), 20, b"x")
+    write_snapshot(open_store(disk), 10, b"x")
+    write_snapshot(open_store(disk), 20, b"x")
     disk.flip("snap-0000000000000014.snap", BODY + 8)
-    store = stored(disk)
+    store = open_store(disk)
     store.newest()
 
-    taken(store, 30, b"x")
+    write_snapshot(store, 30, b"x")
 
     assert disk.names() == ["snap-000000000000000a.snap", "snap-000000000000001e.snap"]
     assert store.floor == 10
 
 
-def test_an_unfinished_snapshot_counts_for_nothing_and_is_swept_at_start() -> None:
+def test_unfinished_snapshot_is_deleted_at_start() -> None:
     disk = SimDisk()
-    store = stored(disk)
-    taken(store, 10, b"x")
+    store = open_store(disk)
+    write_snapshot(store, 10, b"x")
     store.begin(snap_at(20), EPOCH).add(b"half")
     assert len(disk.names()) == 2
 
@@ -192,9 +192,9 @@ def test_an_unfinished_snapshot_counts_for_nothing_and_is_swept_at_start() -> No
     assert len(disk.names()) == 1
 
 
-def test_an_aborted_snapshot_leaves_nothing_behind() -> None:
+def test_abort_deletes_the_file() -> None:
     disk = SimDisk()
-    store = stored(disk)
+    store = open_store(disk)
     writer = store.begin(snap_at(10), EPOCH)
     writer.add(b"x")
 
@@ -202,13 +202,13 @@ def test_an_aborted_snapshot_leaves_nothing_behind() -> None:
     writer.abort()
 
     assert disk.names() == []
-    taken(store, 10, b"y")
+    write_snapshot(store, 10, b"y")
     assert newest(disk) == (snap_at(10), [b"y"])
 
 
-def test_abort_after_finish_takes_nothing_away() -> None:
+def test_abort_after_finish_keeps_the_snapshot() -> None:
     disk = SimDisk()
-    writer = stored(disk).begin(snap_at(10), EPOCH)
+    writer = open_store(disk).begin(snap_at(10), EPOCH)
     writer.add(b"x")
     writer.finish()
 
@@ -217,18 +217,18 @@ def test_abort_after_finish_takes_nothing_away() -> None:
     assert newest(disk) == (snap_at(10), [b"x"])
 
 
-def test_a_snapshot_that_reads_back_wrong_never_counts() -> None:
+def test_finish_verifies_the_written_file() -> None:
     disk = SimDisk()
-    store = stored(disk)
-    taken(store, 10, b"good")
+    store = open_store(disk)
+    write_snapshot(store, 10, b"good")
     writer = store.begin(snap_at(20), EPOCH)
     writer.add(b"chunk")
 
-    def rot(operation: str, name: str) -> None:
+    def corrupt(operation: str, name: str) -> None:
         if operation == "open" and name.endswith(".tmp"):
             disk.flip(name, BODY + 9)
 
-    disk.before = rot
+    disk.before = corrupt
     with pytest.raises(CorruptData, match="chunk 0 does not match"):
         writer.finish()
     disk.before = None
@@ -237,13 +237,13 @@ def test_a_snapshot_that_reads_back_wrong_never_counts() -> None:
     assert store.floor == 0
 
 
-def test_the_older_snapshot_goes_only_when_the_new_one_has_its_name_durably() -> None:
+def test_power_loss_during_finish_leaves_two_snapshots() -> None:
     for seed in range(20):
         for calls in range(20):
             disk = SimDisk()
-            store = stored(disk)
-            taken(store, 10, b"a")
-            taken(store, 20, b"b")
+            store = open_store(disk)
+            write_snapshot(store, 10, b"a")
+            write_snapshot(store, 20, b"b")
             writer = store.begin(snap_at(30), EPOCH)
             disk.cut_after(calls)
             finished = False
@@ -255,18 +255,18 @@ def test_the_older_snapshot_goes_only_when_the_new_one_has_its_name_durably() ->
                 pass
             disk.crash(random.Random(seed).randrange)
 
-            found = newest(disk)
+            snapshot = newest(disk)
 
-            assert found is not None
-            assert found in ((snap_at(20), [b"b"]), (snap_at(30), [b"c"]))
-            assert stored(disk).floor >= 10  # and one before it, as long as the log counts on that
-            assert not finished or found[0].index == 30
+            assert snapshot is not None
+            assert snapshot in ((snap_at(20), [b"b"]), (snap_at(30), [b"c"]))
+            assert open_store(disk).floor >= 10  # The log relies on the older snapshot too.
+            assert not finished or snapshot[0].index == 30
 
 
-def test_a_full_disk_gives_up_the_snapshot_and_nothing_else() -> None:
+def test_full_disk_aborts_only_the_new_snapshot() -> None:
     disk = SimDisk(capacity=3000)
-    store = stored(disk)
-    taken(store, 10, b"x" * 1000)
+    store = open_store(disk)
+    write_snapshot(store, 10, b"x" * 1000)
     writer = store.begin(snap_at(20), EPOCH)
     writer.add(b"y" * 1000)
 
@@ -274,50 +274,50 @@ def test_a_full_disk_gives_up_the_snapshot_and_nothing_else() -> None:
         writer.add(b"z" * 1000)
 
     assert disk.names() == ["snap-000000000000000a.snap"]
-    taken(store, 20, b"small")
+    write_snapshot(store, 20, b"small")
 
 
 @pytest.mark.parametrize(
     "operation", ["create", "write", "sync", "rename", "sync_names", "open", "read"]
 )
-def test_a_failing_disk_is_not_hidden(operation: str) -> None:
+def test_disk_error_while_writing_is_raised(operation: str) -> None:
     disk = SimDisk()
-    store = stored(disk)
+    store = open_store(disk)
     disk.fail(operation)
 
     with pytest.raises(StorageFailed):
-        taken(store, 10, b"x")
+        write_snapshot(store, 10, b"x")
 
 
-def test_a_failing_disk_is_not_hidden_from_a_reader() -> None:
+def test_disk_error_while_reading_is_raised() -> None:
     disk = SimDisk()
-    taken(stored(disk), 10, b"x")
+    write_snapshot(open_store(disk), 10, b"x")
     disk.fail("names")
     with pytest.raises(StorageFailed):
-        stored(disk)
-    store = stored(disk)
+        open_store(disk)
+    store = open_store(disk)
     disk.fail("read", errno=errno.EIO)
     with pytest.raises(StorageFailed):
         store.newest()
-    found = store.newest()
-    assert found is not None
+    snapshot = store.newest()
+    assert snapshot is not None
     disk.fail("read")
     with pytest.raises(StorageFailed):
-        list(found.chunks)
+        list(snapshot.chunks)
 
 
-def test_another_nodes_snapshot_is_refused() -> None:
+def test_snapshot_of_another_node_is_rejected() -> None:
     disk = SimDisk()
-    taken(stored(disk), 10, b"x")
+    write_snapshot(open_store(disk), 10, b"x")
 
     with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, but this is node 2"):
         SnapshotStore(disk, cluster=CLUSTER, node=2).newest()
 
 
-def test_a_long_snapshot_is_synced_on_the_way_so_that_the_log_never_waits_for_all_of_it() -> None:
+def test_large_snapshot_is_synced_incrementally() -> None:
     disk = SimDisk()
     calls: list[str] = []
-    writer = stored(disk).begin(snap_at(10), EPOCH)
+    writer = open_store(disk).begin(snap_at(10), EPOCH)
     disk.before = lambda operation, name: calls.append(operation)
     for _ in range(20):
         writer.add(bytes(1 << 20))
@@ -325,12 +325,12 @@ def test_a_long_snapshot_is_synced_on_the_way_so_that_the_log_never_waits_for_al
     assert calls.count("sync") == 2
 
 
-def test_an_iterator_that_is_left_early_gives_its_file_back() -> None:
+def test_closing_the_chunk_iterator_closes_the_file() -> None:
     disk = SimDisk()
-    taken(stored(disk), 10, b"a", b"b")
-    found = stored(disk).newest()
-    assert found is not None
-    chunks = found.chunks
+    write_snapshot(open_store(disk), 10, b"a", b"b")
+    snapshot = open_store(disk).newest()
+    assert snapshot is not None
+    chunks = snapshot.chunks
 
     assert next(chunks) == b"a"
     chunks.close()  # type: ignore[attr-defined]

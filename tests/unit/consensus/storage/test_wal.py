@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.scribe import (
-    Scribe,
+from tests.unit.consensus.storage.fake_core import (
+    FakeCore,
     calls_of,
     frames,
     opened,
@@ -30,131 +30,131 @@ from waypost.errors import StorageFailed
 
 
 def test_many_writes_are_one_append_and_one_sync() -> None:
-    disk, scribe = SimDisk(), Scribe()
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     calls = calls_of(disk)
 
-    durable = wal.write([scribe.append(payload(50, n), hard=n == 0) for n in range(20)])
+    durable = wal.write([fake.append(payload(50, n), hard=n == 0) for n in range(20)])
 
     assert calls == ["write", "sync"]
     assert durable == wal.durable_seq == 20
     disk.crash(lambda n: 1)
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_the_frames_go_to_the_disk_as_the_core_made_them() -> None:
+def test_frames_are_written_without_copying() -> None:
     class Spy(SimDisk):
         def write(self, file: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-            taken.extend(buffers)
+            written.extend(buffers)
             super().write(file, buffers, offset)
 
-    taken: list[object] = []
-    disk, scribe = Spy(), Scribe()
+    written: list[object] = []
+    disk, fake = Spy(), FakeCore()
     wal, _ = opened(disk, segment_bytes=1 << 20)
-    taken.clear()
-    write = scribe.append(b"a" * 20_000, b"b")
+    written.clear()
+    write = fake.append(b"a" * 20_000, b"b")
     wal.write([write])
 
-    assert taken[1] is write.entries[0].frame
-    assert taken[2] is write.entries[1].frame
+    assert written[1] is write.entries[0].frame
+    assert written[2] is write.entries[1].frame
 
 
-def test_a_lazy_write_is_not_reported_before_a_sync_covers_it() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_unsynced_write_is_reported_only_after_a_sync() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a", hard=True)])
+    wal.write([fake.append(b"a", hard=True)])
     calls = calls_of(disk)
 
-    assert wal.write([scribe.commit(1)]) == 1
+    assert wal.write([fake.commit(1)]) == 1
     assert calls == ["write"]
-    assert wal.write([scribe.append(b"b")]) == 3
+    assert wal.write([fake.append(b"b")]) == 3
     disk.crash(lambda n: 1)
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_one_write_that_must_be_durable_takes_the_lazy_ones_along() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_one_sync_covers_unsynced_writes_in_the_same_batch() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     calls = calls_of(disk)
 
-    wal.write([scribe.append(b"a"), scribe.commit(1)])
+    wal.write([fake.append(b"a"), fake.commit(1)])
 
     assert calls == ["write", "sync"]
     assert wal.durable_seq == 2
 
 
-def test_cut_entries_stay_cut_also_when_they_lie_in_an_older_segment() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_truncation_into_an_older_segment_survives_restarts() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     for number in range(8):
-        wal.write([scribe.append(payload(1300, number), hard=number == 0)])
-    wal.write([scribe.replace(3, b"x", b"y")])
+        wal.write([fake.append(payload(1300, number), hard=number == 0)])
+    wal.write([fake.replace(3, b"x", b"y")])
 
-    assert read_back(disk) == scribe.states[-1]
-    assert read_back(disk) == scribe.states[-1]  # the copy made by the first start says the same
+    assert read_back(disk) == fake.states[-1]
+    assert read_back(disk) == fake.states[-1]  # This reads the copy that the first start made.
     wal, boot = opened(disk, segment_bytes=4096)
-    scribe.restart(boot)
-    wal.write([scribe.append(b"z")])
-    assert read_back(disk) == scribe.states[-1]
+    fake.restart(boot)
+    wal.write([fake.append(b"z")])
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_a_write_that_does_not_continue_the_log_is_our_own_mistake() -> None:
+def test_write_that_leaves_a_gap_is_rejected() -> None:
     wal, _ = opened(SimDisk())
-    scribe = Scribe()
-    scribe.append(b"never written")
+    fake = FakeCore()
+    fake.append(b"never written")
 
     with pytest.raises(AssertionError, match="Expected entry 1, got 2"):
-        wal.write([scribe.append(b"a")])
+        wal.write([fake.append(b"a")])
     with pytest.raises(AssertionError, match="Truncation index 9 is beyond"):
         wal.write([Write(1, truncate=9)])
 
 
-def test_a_cut_without_new_entries_stays_cut_over_restarts() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_truncation_without_new_entries_survives_restarts() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     for number in range(8):
-        wal.write([scribe.append(payload(1300, number), hard=number == 0)])
-    wal.write([scribe.replace(3)])
+        wal.write([fake.append(payload(1300, number), hard=number == 0)])
+    wal.write([fake.replace(3)])
 
     for _ in range(3):
-        assert read_back(disk) == scribe.states[-1]
+        assert read_back(disk) == fake.states[-1]
 
 
 # Marks.
 
 
-def test_an_idle_log_is_marked_once_and_without_a_sync() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_idle_log_is_marked_once_without_a_sync() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a")])
+    wal.write([fake.append(b"a")])
     calls = calls_of(disk)
 
     wal.mark()
     wal.mark()
 
     assert calls == ["write"]
-    wal.write([scribe.append(b"b")])
+    wal.write([fake.append(b"b")])
     wal.mark()
     assert calls == ["write", "write", "sync", "write"]
-    assert read_back(disk).frames == scribe.states[-1].frames
+    assert read_back(disk).frames == fake.states[-1].frames
 
 
-def test_a_fresh_log_and_a_lazy_tail_are_not_marked() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_empty_log_and_unsynced_tail_are_not_marked() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
     calls = calls_of(disk)
 
     wal.mark()
-    wal.write([scribe.append(b"a", sync=False)])
+    wal.write([fake.append(b"a", sync=False)])
     wal.mark()
 
     assert calls == ["write"]
 
 
-def test_a_mark_never_starts_a_segment() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_mark_never_starts_a_segment() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=BODY_START + 512)
-    wal.write([scribe.append(b"a")])
+    wal.write([fake.append(b"a")])
 
     wal.mark()
 
@@ -164,18 +164,18 @@ def test_a_mark_never_starts_a_segment() -> None:
 # Dropping.
 
 
-def snapshotted(upto: int, count: int = 12) -> tuple[SimDisk, Scribe, Wal, SnapshotMeta]:
-    disk, scribe = SimDisk(), Scribe()
+def snapshotted(upto: int, count: int = 12) -> tuple[SimDisk, FakeCore, Wal, SnapshotMeta]:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk, segment_bytes=4096)
     for number in range(count):
-        wal.write([scribe.append(payload(900, number), hard=number == 0)])
-    snap, write = scribe.snapshot(upto)
+        wal.write([fake.append(payload(900, number), hard=number == 0)])
+    snap, write = fake.snapshot(upto)
     wal.write([write])
-    return disk, scribe, wal, snap
+    return disk, fake, wal, snap
 
 
-def test_segments_below_a_snapshot_go_and_the_rest_stays() -> None:
-    disk, scribe, wal, snap = snapshotted(8)
+def test_segments_below_the_snapshot_are_dropped() -> None:
+    disk, fake, wal, snap = snapshotted(8)
     before = segments(disk)
 
     wal.drop_below(8)
@@ -183,42 +183,42 @@ def test_segments_below_a_snapshot_go_and_the_rest_stays() -> None:
     left = segments(disk)
     assert 0 < len(left) < len(before)
     assert left == before[-len(left) :]
-    assert frames(opened(disk, snap)[1]) == scribe.states[-1].frames[8:]
+    assert frames(opened(disk, snap)[1]) == fake.states[-1].frames[8:]
 
 
-def test_nothing_is_dropped_above_what_is_asked() -> None:
-    disk, scribe, wal, _ = snapshotted(8)
+def test_segments_above_the_given_index_are_kept() -> None:
+    disk, fake, wal, _ = snapshotted(8)
 
     wal.drop_below(1)
 
-    assert read_back(disk) == scribe.states[-1]
+    assert read_back(disk) == fake.states[-1]
 
 
-def test_the_segment_that_is_written_to_stays() -> None:
-    disk, scribe, wal, snap = snapshotted(12)
+def test_current_segment_is_never_dropped() -> None:
+    disk, fake, wal, snap = snapshotted(12)
 
     wal.drop_below(12)
-    wal.write([scribe.append(b"next")])
+    wal.write([fake.append(b"next")])
 
     assert len(segments(disk)) == 1
-    assert frames(opened(disk, snap)[1]) == scribe.states[-1].frames[12:]
+    assert frames(opened(disk, snap)[1]) == fake.states[-1].frames[12:]
 
 
-def test_nothing_is_dropped_before_its_snapshot_is_marked_durably() -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_dropping_requires_a_durable_snapshot_mark() -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a")])
+    wal.write([fake.append(b"a")])
 
     with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
-    snap = SnapshotMeta(1, Ballot(1, 1, 1), KIND_BATCH, scribe.log[0].chain)
+    snap = SnapshotMeta(1, Ballot(1, 1, 1), KIND_BATCH, fake.log[0].chain)
     wal.write([Write(2, snap=snap, sync=False)])
     with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
 
 
-def test_a_mark_outlives_the_segment_that_it_was_written_in() -> None:
-    disk, scribe, wal, snap = snapshotted(8)
+def test_snapshot_mark_survives_dropping_its_segment() -> None:
+    disk, fake, wal, snap = snapshotted(8)
     wal.drop_below(8)
     wal.close()
 
@@ -226,37 +226,37 @@ def test_a_mark_outlives_the_segment_that_it_was_written_in() -> None:
     wal, boot = opened(disk, snap, segment_bytes=4096)
     assert boot.snap == snap
     wal.drop_below(8)
-    assert frames(opened(disk, snap)[1]) == scribe.states[-1].frames[8:]
+    assert frames(opened(disk, snap)[1]) == fake.states[-1].frames[8:]
 
 
 # Failing disks.
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
-def test_a_failed_write_or_sync_ends_the_log_and_is_never_tried_again(operation: str) -> None:
-    disk, scribe = SimDisk(), Scribe()
+def test_failed_write_or_sync_stops_the_log_without_a_retry(operation: str) -> None:
+    disk, fake = SimDisk(), FakeCore()
     wal, _ = opened(disk)
-    wal.write([scribe.append(b"a", hard=True)])
+    wal.write([fake.append(b"a", hard=True)])
     disk.fail(operation)
 
     with pytest.raises(StorageFailed, match="The process must exit"):
-        wal.write([scribe.append(b"b")])
+        wal.write([fake.append(b"b")])
     calls = calls_of(disk)
-    for again in (
-        lambda: wal.write([scribe.append(b"c")]),
+    for call in (
+        lambda: wal.write([fake.append(b"c")]),
         wal.mark,
         wal.prepare,
         lambda: wal.drop_below(0),
     ):
         with pytest.raises(StorageFailed):
-            again()
+            call()
     assert calls == []
     disk.kill()
-    assert read_back(disk) in scribe.states[1:3]
+    assert read_back(disk) in fake.states[1:3]
 
 
 @pytest.mark.parametrize("operation", ["unlink", "sync_names"])
-def test_a_failure_while_segments_are_deleted_ends_the_log(operation: str) -> None:
+def test_failure_while_deleting_segments_stops_the_log(operation: str) -> None:
     disk, _, wal, _ = snapshotted(8)
     disk.fail(operation)
 
@@ -264,7 +264,7 @@ def test_a_failure_while_segments_are_deleted_ends_the_log(operation: str) -> No
         wal.drop_below(8)
 
 
-def test_a_disk_that_fails_at_start_says_so() -> None:
+def test_disk_error_while_opening_is_raised() -> None:
     disk, _, _, _ = snapshotted(8)
     disk.fail("read")
 
@@ -272,7 +272,7 @@ def test_a_disk_that_fails_at_start_says_so() -> None:
         opened(disk)
 
 
-def test_a_core_of_one_keeps_its_answers_over_power_losses() -> None:
+def test_solo_core_keeps_committed_entries_across_power_losses() -> None:
     disk = SimDisk()
     completed: dict[int, bytes] = {}
     for run in range(5):
@@ -283,19 +283,19 @@ def test_a_core_of_one_keeps_its_answers_over_power_losses() -> None:
         for request_id in range(20):
             body = payload(300, run * 100 + request_id)
             core.propose(request_id, body, request_id)
-            found = core.ready()
-            assert found is not None
-            assert found.write is not None
+            ready = core.ready()
+            assert ready is not None
+            assert ready.write is not None
             if request_id % 7 == 6:
                 break
-            core.persisted(request_id, wal.write([found.write]))
-            found = core.ready()
-            assert found is not None
-            completed[found.done[0].index] = body
+            core.persisted(request_id, wal.write([ready.write]))
+            ready = core.ready()
+            assert ready is not None
+            completed[ready.done[0].index] = body
         disk.crash(random.Random(run).randrange)
 
 
-def test_an_empty_boot_after_an_empty_run() -> None:
+def test_unused_log_reopens_empty() -> None:
     disk = SimDisk()
     opened(disk)
 

@@ -15,15 +15,15 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
-def test_the_examples_run(number: int) -> None:
+def test_example_runs(number: int) -> None:
     exec(compile(EXAMPLES[number], f"wal-format.md example {number}", "exec"), {})
 
 
-def test_the_page_has_examples() -> None:
+def test_page_has_examples() -> None:
     assert len(EXAMPLES) == 3
 
 
-def test_the_offsets_of_the_segment_head_are_those_of_the_code() -> None:
+def test_segment_head_offsets_match_the_code() -> None:
     data = heads.encode_head(
         heads.SegmentHead(
             cluster=0xC1,

@@ -15,11 +15,11 @@ from hypothesis.stateful import (
 )
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.scribe import (
+from tests.unit.consensus.storage.fake_core import (
     CLUSTER,
     EPOCH,
     NODE,
-    Scribe,
+    FakeCore,
     frames,
     opened,
     payload,
@@ -34,12 +34,12 @@ SEEDS = st.integers(0, 1000)
 
 
 class LogMachine(RuleBasedStateMachine):
-    """``scribe.states`` is the list; a restart must find one of them, not older than reported."""
+    """Checks that each restart recovers an expected state with all acknowledged writes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.disk = SimDisk()
-        self.scribe = Scribe()
+        self.fake = FakeCore()
         self.wal: Wal
         self.store: SnapshotStore
         self.acknowledged = 0
@@ -52,14 +52,14 @@ class LogMachine(RuleBasedStateMachine):
         self.start()
 
     def start(self) -> None:
-        """Recover, and compare with the list."""
+        """Recover the log, and compare it with the expected states."""
         self.store = SnapshotStore(self.disk, cluster=CLUSTER, node=NODE)
-        found = self.store.newest()
-        snaps = [] if found is None else [found.snap]
+        snapshot = self.store.newest()
+        snaps = [] if snapshot is None else [snapshot.snap]
         self.wal, boot = opened(self.disk, *snaps, segment_bytes=4096)
-        covered = () if found is None else tuple(found.chunks)
+        covered = () if snapshot is None else tuple(snapshot.chunks)
         recovered = covered + frames(boot)
-        states = self.scribe.states
+        states = self.fake.states
         matching = [
             count
             for count in self.boundaries
@@ -70,19 +70,19 @@ class LogMachine(RuleBasedStateMachine):
         assert matching, (len(recovered), self.acknowledged, self.boundaries)
         assert not boot.suspect
         retained = states[max(matching)]
-        self.scribe.log = list(retained.entries)
-        self.scribe.hard = boot.hard
-        self.scribe.epoch, self.scribe.left = boot.epoch, boot.left
-        self.scribe.round += 1
-        self.scribe.seq = 0
-        self.scribe.states = [retained]
+        self.fake.log = list(retained.entries)
+        self.fake.hard = boot.hard
+        self.fake.epoch, self.fake.left = boot.epoch, boot.left
+        self.fake.round += 1
+        self.fake.seq = 0
+        self.fake.states = [retained]
         self.acknowledged, self.boundaries = 0, [0]
         self.waiting = []
         self.is_dead = False
 
     def submit(self) -> None:
-        """Hand over all that waits, as one batch."""
-        count = self.scribe.seq
+        """Write all waiting writes as one batch."""
+        count = self.fake.seq
         if self.boundaries[-1] != count:
             self.boundaries.append(count)
         try:
@@ -98,29 +98,29 @@ class LogMachine(RuleBasedStateMachine):
     @rule(sizes=st.lists(SIZES, min_size=1, max_size=3), sync=st.booleans(), seed=SEEDS)
     def append(self, sizes: list[int], sync: bool, seed: int) -> None:
         parts = [payload(size, seed + n) for n, size in enumerate(sizes)]
-        self.waiting.append(self.scribe.append(*parts, sync=sync, hard=seed % 3 == 0))
+        self.waiting.append(self.fake.append(*parts, sync=sync, hard=seed % 3 == 0))
 
     @precondition(lambda self: not self.is_dead)
     @rule(back=st.integers(0, 3), size=SIZES, seed=SEEDS)
     def replace(self, back: int, size: int, seed: int) -> None:
-        last = len(self.scribe.log)
-        start = max(last - back + 1, self.scribe.hard.commit + 1, 1)
+        last = len(self.fake.log)
+        start = max(last - back + 1, self.fake.hard.commit + 1, 1)
         if start <= last + 1:
-            self.waiting.append(self.scribe.replace(start, payload(size, seed)))
+            self.waiting.append(self.fake.replace(start, payload(size, seed)))
 
     @precondition(lambda self: not self.is_dead)
     @rule()
     def leave_an_epoch(self) -> None:
-        self.waiting.append(self.scribe.leave(self.next_epoch()))
+        self.waiting.append(self.fake.leave(self.next_epoch()))
 
     @precondition(lambda self: not self.is_dead)
-    @precondition(lambda self: len(self.scribe.log) > self.scribe.hard.commit)
+    @precondition(lambda self: len(self.fake.log) > self.fake.hard.commit)
     @rule()
     def start_an_epoch(self) -> None:
-        self.waiting.append(self.scribe.start(self.next_epoch()))
+        self.waiting.append(self.fake.start(self.next_epoch()))
 
     def next_epoch(self) -> int:
-        known = (self.scribe.epoch, self.scribe.left)
+        known = (self.fake.epoch, self.fake.left)
         return max([1, *(epoch.number for epoch in known if epoch is not None)]) + 1
 
     @precondition(lambda self: not self.is_dead)
@@ -139,33 +139,33 @@ class LogMachine(RuleBasedStateMachine):
     def prepare(self) -> None:
         self.try_to(self.wal.prepare)
 
-    @precondition(lambda self: not self.is_dead and self.acknowledged == self.scribe.seq)
+    @precondition(lambda self: not self.is_dead and self.acknowledged == self.fake.seq)
     @rule(data=st.data())
     def snapshot(self, data: st.DataObject) -> None:
-        last = len(self.scribe.log)
-        least = max(1, self.scribe.hard.commit)
+        last = len(self.fake.log)
+        least = max(1, self.fake.hard.commit)
         if least > last:
             return
         index = data.draw(st.integers(least, last))
-        frames_covered = self.scribe.states[-1].frames[:index]
+        frames_covered = self.fake.states[-1].frames[:index]
 
         def take() -> None:
-            writer = self.store.begin(self.scribe.snap(index), EPOCH)
+            writer = self.store.begin(self.fake.snap(index), EPOCH)
             for frame in frames_covered:
                 writer.add(frame)
             writer.finish()
 
         if not self.try_to(take):
             return
-        _, mark = self.scribe.snapshot(index)
-        self.waiting += [mark, self.scribe.commit(index)]
+        _, mark = self.fake.snapshot(index)
+        self.waiting += [mark, self.fake.commit(index)]
         self.submit()
         if not self.waiting:
             self.try_to(lambda: self.wal.drop_below(self.store.floor))
 
-    def try_to(self, do: Callable[[], None]) -> bool:
+    def try_to(self, operation: Callable[[], None]) -> bool:
         try:
-            do()
+            operation()
         except ReadOnly:
             return False
         except (PowerLost, StorageFailed):
@@ -184,12 +184,12 @@ class LogMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: not self.is_dead)
     @rule(calls=st.integers(0, 12))
-    def power_will_go(self, calls: int) -> None:
+    def schedule_power_loss(self, calls: int) -> None:
         self.disk.cut_after(calls)
 
     @precondition(lambda self: not self.is_dead)
     @rule(operation=st.sampled_from(["write", "sync", "rename"]), nth=st.integers(1, 4))
-    def disk_will_fail(self, operation: str, nth: int) -> None:
+    def schedule_disk_error(self, operation: str, nth: int) -> None:
         self.disk.fail(operation, nth=nth, errno=errno.EIO)
 
     @rule(rng=st.randoms(use_true_random=False))
@@ -205,8 +205,8 @@ class LogMachine(RuleBasedStateMachine):
         self.start()
 
     @invariant()
-    def reports_are_of_what_was_handed_over(self) -> None:
-        assert self.acknowledged <= self.scribe.seq
+    def only_submitted_writes_are_acknowledged(self) -> None:
+        assert self.acknowledged <= self.fake.seq
 
 
 LogMachine.TestCase.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
