@@ -47,7 +47,7 @@ from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import Instance
 
 if TYPE_CHECKING:
-    from simulator.world import World
+    from simulator.simulation import Simulation
 
 ATTACKERS_EVERY: Final = 4
 """One seed in this many includes attackers. The other seeds run without authentication."""
@@ -79,20 +79,20 @@ class _Unawaited:
 class Attackers:
     """The attackers of one run, and the admin and client that they target."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, simulation: "Simulation") -> None:
         self.overheard: list[MemberMessage | PeerFrame] = []
-        self._world = world
+        self._simulation = simulation
         # The stream name is part of the seed, so renaming it would change every run with attackers.
-        self._rng = stream(world.plan.seed, "strangers")
+        self._rng = stream(simulation.plan.seed, "strangers")
         self._seq = 0
         self._acknowledged: set[int] = set()
 
     def act(self, now: Ns) -> None:
         """Perform one action on a node, and reschedule until the faults stop."""
-        if now >= self._world.plan.horizon:
+        if now >= self._simulation.plan.horizon:
             return
-        self._world.call(now + _PAUSE, self.act)
-        machine = self._rng.choice(self._world.machines)
+        self._simulation.call(now + _PAUSE, self.act)
+        machine = self._rng.choice(self._simulation.machines)
         process = machine.process
         if process is None or machine.is_paused:
             return
@@ -104,7 +104,7 @@ class Attackers:
                 self._write(process)
                 machine.settle()
         except (Invalid, Denied, Unauthenticated) as error:
-            self._world.marks.hit(f"attack rejected: {getattr(error, 'field', error.code)}")
+            self._simulation.marks.hit(f"attack rejected: {getattr(error, 'field', error.code)}")
 
     def _pose_as_peer(self, now: Ns, machine: Machine, process: Process) -> None:
         epoch = process.member.status.epoch
@@ -167,7 +167,7 @@ class Attackers:
     def check(self) -> None:
         """Raise ``Violation`` if the committed log shows that an attack succeeded."""
         catalog, written = Catalog(), set[int]()
-        for entry in self._world.oracle.shadow:
+        for entry in self._simulation.oracle.shadow:
             if entry.kind != KIND_BATCH or not entry.payload:
                 continue
             applied = apply_entry(catalog, entry.index, decode_batch(entry.payload))
@@ -185,7 +185,7 @@ class Attackers:
             raise Violation("attackers", f"The owner's write {min(lost)} never took effect.")
         if len(catalog.trust.admitted) > 1:
             raise Violation("attackers", "One invite admitted several machines.")
-        self._world.marks.hit("writes under attack", len(written))
+        self._simulation.marks.hit("writes under attack", len(written))
 
 
 def _register(service: str, version: int, session: str = "") -> Register:

@@ -47,7 +47,7 @@ _KINDS = {
 
 
 class ClientEnvironment(Protocol):
-    """The parts of the simulated world that a client uses."""
+    """The parts of the simulation that a client uses."""
 
     def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
         """Call a function at a given time."""

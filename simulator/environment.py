@@ -1,4 +1,4 @@
-"""The interface between a simulated machine and the simulated world."""
+"""The interface between a simulated machine and the rest of the simulation."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class MachineEnvironment(Protocol):
-    """The parts of the simulated world that a machine uses."""
+    """The parts of the simulation that a machine uses."""
 
     now: Ns
 

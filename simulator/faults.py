@@ -19,7 +19,7 @@ from waypost._protocol.commands import encode_part
 
 
 class FaultTargets(Protocol):
-    """The parts of the simulated world that faults act on."""
+    """The parts of the simulation that faults act on."""
 
     now: Ns
     machines: list[Machine]
@@ -53,133 +53,147 @@ class FaultTargets(Protocol):
         ...
 
 
-def inject(world: FaultTargets, fault: PlannedFault) -> None:
+def inject(simulation: FaultTargets, fault: PlannedFault) -> None:
     """Inject a fault now."""
-    machine = _machine(world, fault)
+    machine = _machine(simulation, fault)
     if machine is None:
-        world.marks.hit("fault skipped: no leader")
+        simulation.marks.hit("fault skipped: no leader")
         return
-    other = world.machines[fault.other]
+    other = simulation.machines[fault.other]
     if other is machine:
-        other = world.machines[(machine.number + 1) % len(world.machines)]
-    world.marks.hit(f"fault {fault.kind}")
-    until = world.now + fault.span
+        other = simulation.machines[(machine.number + 1) % len(simulation.machines)]
+    simulation.marks.hit(f"fault {fault.kind}")
+    until = simulation.now + fault.span
     match fault.kind:
         case "crash" | "kill" | "pause" | "stall" | "disk_error" | "full" | "rot" | "wipe":
-            _inject_into_machine(world, fault, machine, until)
+            _inject_into_machine(simulation, fault, machine, until)
         case "outage":
-            _stop_all(world, fault, machine)
+            _stop_all(simulation, fault, machine)
         case "clock_jump" | "clock_stop":
-            _inject_into_clock(world, fault, machine, until)
+            _inject_into_clock(simulation, fault, machine, until)
         case "silence":
-            _silence(world, fault, machine, other)
+            _silence(simulation, fault, machine, other)
         case "transfer" | "switch" | "grow" | "shrink" | "swap" | "snapshot":
-            _operate(world, fault, machine, other)
+            _operate(simulation, fault, machine, other)
         case _:
-            _inject_into_network(world, fault, machine, other, until)
+            _inject_into_network(simulation, fault, machine, other, until)
 
 
-def _machine(world: FaultTargets, fault: PlannedFault) -> Machine | None:
-    return world.operator.leader() if fault.machine == LEADER else world.machines[fault.machine]
+def _machine(simulation: FaultTargets, fault: PlannedFault) -> Machine | None:
+    return (
+        simulation.operator.leader()
+        if fault.machine == LEADER
+        else simulation.machines[fault.machine]
+    )
 
 
 def _inject_into_machine(
-    world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
+    simulation: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
 ) -> None:
     name = machine.name
     ms = fault.span // MS
     match fault.kind:
         case "crash" | "kill":
-            world.log_event(
+            simulation.log_event(
                 f"{name} {'loses power' if fault.kind == 'crash' else 'is killed'} and stays down "
                 f"for {ms} ms"
             )
             machine.end(power=fault.kind == "crash")
-            _start_later(world, machine, until)
+            _start_later(simulation, machine, until)
         case "pause":
-            world.log_event(f"{name} is paused for {ms} ms")
+            simulation.log_event(f"{name} is paused for {ms} ms")
             machine.pause()
-            world.until_healed(until, machine.resume)
+            simulation.until_healed(until, machine.resume)
         case "stall":
-            world.log_event(f"{name}'s disk stalls for {ms} ms")
+            simulation.log_event(f"{name}'s disk stalls for {ms} ms")
             machine.stalled_until = max(machine.stalled_until, until)
         case "disk_error":
-            world.log_event(f"{name}'s next sync will fail")
+            simulation.log_event(f"{name}'s next sync will fail")
             machine.is_sync_to_fail = True
-            _start_later(world, machine, until)
+            _start_later(simulation, machine, until)
         case "full":
-            world.log_event(f"{name}'s disk is full for {ms} ms")
+            simulation.log_event(f"{name}'s disk is full for {ms} ms")
             machine.set_disk_space(False)
-            world.until_healed(until, lambda _: machine.set_disk_space(True))
-        case "rot" if may_lose(world, machine):
+            simulation.until_healed(until, lambda _: machine.set_disk_space(True))
+        case "rot" if may_lose(simulation, machine):
             machine.end(power=True)
-            world.oracle.lost(machine.nid)
-            world.log_event(
+            simulation.oracle.lost(machine.nid)
+            simulation.log_event(
                 f"{name} loses power for {ms} ms ({machine.drive.rot() or 'no entries to corrupt'})"
             )
-            _start_later(world, machine, until)
-        case "wipe" if may_lose(world, machine):
+            _start_later(simulation, machine, until)
+        case "wipe" if may_lose(simulation, machine):
             machine.end(power=True)
-            world.oracle.lost(machine.nid)
-            world.new_node(machine)
-            world.log_event(f"{name} is wiped and will restart as node {machine.nid} in {ms} ms")
-            _start_later(world, machine, until)
+            simulation.oracle.lost(machine.nid)
+            simulation.new_node(machine)
+            simulation.log_event(
+                f"{name} is wiped and will restart as node {machine.nid} in {ms} ms"
+            )
+            _start_later(simulation, machine, until)
         case _:
-            world.marks.hit("fault skipped: quorum at risk")
+            simulation.marks.hit("fault skipped: quorum at risk")
 
 
-def _stop_all(world: FaultTargets, fault: PlannedFault, first: Machine) -> None:
+def _stop_all(simulation: FaultTargets, fault: PlannedFault, first: Machine) -> None:
     """Stop, kill or power off every machine, and restart ``first`` without a majority."""
-    world.log_event(f"all machines go down for {fault.span // MS} ms, and {first.name} for half")
-    for machine in world.machines:
+    simulation.log_event(
+        f"all machines go down for {fault.span // MS} ms, and {first.name} for half"
+    )
+    for machine in simulation.machines:
         if (way := (fault.amount + machine.number) % 4) < 2:
             machine.stop()
         else:
             machine.end(power=way == 2)
-        _start_later(world, machine, world.now + fault.span // (2 if machine is first else 1))
+        _start_later(
+            simulation, machine, simulation.now + fault.span // (2 if machine is first else 1)
+        )
 
 
 def _inject_into_clock(
-    world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
+    simulation: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
 ) -> None:
     if fault.kind == "clock_jump":
-        world.log_event(f"{machine.name}'s clock jumps forward by {fault.amount} ms")
-        machine.clock.jump(world.now, fault.amount * MS)
+        simulation.log_event(f"{machine.name}'s clock jumps forward by {fault.amount} ms")
+        machine.clock.jump(simulation.now, fault.amount * MS)
         machine.clock_changed()
         return
-    world.log_event(f"{machine.name}'s clock stops for {fault.span // MS} ms")
-    machine.clock.stop(world.now)
+    simulation.log_event(f"{machine.name}'s clock stops for {fault.span // MS} ms")
+    machine.clock.stop(simulation.now)
 
     def go(now: Ns) -> None:
         machine.clock.go(now)
         machine.clock_changed()
 
-    world.until_healed(until, go)
+    simulation.until_healed(until, go)
 
 
-def _silence(world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine) -> None:
+def _silence(
+    simulation: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine
+) -> None:
     if machine.process is None or machine.is_paused:
         return
-    world.log_event(f"the providers of a new service on {machine.name} and {other.name} go silent")
+    simulation.log_event(
+        f"the providers of a new service on {machine.name} and {other.name} go silent"
+    )
     commands = silent_providers(f"{fault.at}", (machine.name, other.name))
-    machine.process.at(machine.clock.read(world.now))
+    machine.process.at(machine.clock.read(simulation.now))
     machine.process.writes.offer(encode_part(commands), AnyOutcome(), 0)
     machine.settle()
 
 
 def _inject_into_network(
-    world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine, until: Ns
+    simulation: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine, until: Ns
 ) -> None:
-    network, here, there = world.network, machine.number, other.number
-    rest = [each.number for each in world.machines if each is not machine]
+    network, here, there = simulation.network, machine.number, other.number
+    rest = [each.number for each in simulation.machines if each is not machine]
     both: tuple[Link, ...] = ((here, there), (there, here))
     what = f"{fault.span // MS} ms"
     if fault.kind in ("clog", "slow"):
-        world.log_event(f"network fault {fault.kind} from m{here} to m{there} for {what}")
+        simulation.log_event(f"network fault {fault.kind} from m{here} to m{there} for {what}")
         if fault.kind == "clog":
-            world.until_healed(until, network.clog((here, there)))
+            simulation.until_healed(until, network.clog((here, there)))
         else:
-            world.until_healed(until, network.slow_down((here, there), fault.amount * MS))
+            simulation.until_healed(until, network.slow_down((here, there), fault.amount * MS))
         return
     links: tuple[Link, ...]
     match fault.kind:
@@ -194,66 +208,72 @@ def _inject_into_network(
         case "cut_one_way":
             links = ((here, there),)
         case "maroon":
-            members = [m.number for m in world.machines if m.nid in world.oracle.epoch.members]
+            members = [
+                m.number for m in simulation.machines if m.nid in simulation.oracle.epoch.members
+            ]
             company = [n for n in members if n != here]
             few = company[fault.amount % max(1, len(company)) :][: (len(members) - 1) // 2 - 1]
             island = [here, *(few if fault.amount % 3 else ())]
-            shore = [n for n in range(len(world.machines)) if n not in island]
+            shore = [n for n in range(len(simulation.machines)) if n not in island]
             links = tuple(link for a in island for b in shore for link in ((a, b), (b, a)))
         case "bridge":
             links = tuple((a, b) for a in rest for b in rest if a != b)
         case _:
-            side = [n for n in range(len(world.machines)) if fault.amount >> n & 1]
-            far = [n for n in range(len(world.machines)) if n not in side]
+            side = [n for n in range(len(simulation.machines)) if fault.amount >> n & 1]
+            far = [n for n in range(len(simulation.machines)) if n not in side]
             links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
-    world.log_event(f"network fault {fault.kind} (m{here}, m{there}) for {what}")
+    simulation.log_event(f"network fault {fault.kind} (m{here}, m{there}) for {what}")
     if fault.amount % 2:
-        world.refuse_links(links)  # Like a firewall, this makes the peers appear to have exited.
+        simulation.refuse_links(
+            links
+        )  # Like a firewall, this makes the peers appear to have exited.
     join = network.cut_links(links)
 
     def heal(now: Ns) -> None:
         join(now)
-        world.restore_links(links)
+        simulation.restore_links(links)
 
-    world.until_healed(until, heal)
+    simulation.until_healed(until, heal)
 
 
-def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine) -> None:
+def _operate(
+    simulation: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine
+) -> None:
     match fault.kind:
         case "transfer":
-            leader = world.operator.leader()
+            leader = simulation.operator.leader()
             if leader is None or leader.process is None or leader.is_paused:
                 return
             target = machine if machine is not leader else other
-            if target.nid not in world.oracle.epoch.members:
+            if target.nid not in simulation.oracle.epoch.members:
                 return
-            world.log_event(
+            simulation.log_event(
                 f"the operator transfers leadership from {leader.name} to {target.name}"
             )
-            local = leader.clock.read(world.now)
+            local = leader.clock.read(simulation.now)
             leader.process.at(local).transfer(local, target.nid)
             leader.settle()
         case "snapshot":
             if machine.process is not None and not machine.is_paused and machine.process.snapshot():
                 machine.settle()
         case "switch" | "grow" | "shrink" | "swap":
-            world.log_event(f"the operator queues a {fault.kind} change")
-            world.operator.change(OperatorChange(fault.kind, fault.other + 1))
+            simulation.log_event(f"the operator queues a {fault.kind} change")
+            simulation.operator.change(OperatorChange(fault.kind, fault.other + 1))
         case _:
             raise AssertionError(f"Unknown operator action {fault.kind!r}.")
 
 
-def _start_later(world: FaultTargets, machine: Machine, at: Ns) -> None:
+def _start_later(simulation: FaultTargets, machine: Machine, at: Ns) -> None:
     def start(_: Ns) -> None:
         if not machine.is_up and not machine.is_gone:
             machine.start()
 
-    world.until_healed(at, start)
+    simulation.until_healed(at, start)
 
 
-def may_lose(world: FaultTargets, machine: Machine) -> bool:
+def may_lose(simulation: FaultTargets, machine: Machine) -> bool:
     """Return True if a quorum of intact disks would remain after damaging this disk."""
-    oracle = world.oracle
+    oracle = simulation.oracle
     if machine.nid not in oracle.nodes:
         return True
     number = oracle.epoch.number

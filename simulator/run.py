@@ -13,9 +13,9 @@ from simulator.checkers.watch_order import check_watch
 from simulator.checkers.wgl import check_linearizable
 from simulator.checkers.witness import check_witness
 from simulator.plan import MS, Engine, Plan, generate_plan
+from simulator.simulation import Simulation
 from simulator.trace import Line
 from simulator.violation import Violation
-from simulator.world import World
 from waypost.errors import WaypostError
 
 SLOW_CHECK_EVERY: Final = 16
@@ -65,48 +65,48 @@ def run_seed(seed: int, engine: Engine) -> Outcome:
 
 def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
     """Run a plan and check the history of its clients."""
-    world = World(plan, details=details)
+    simulation = Simulation(plan, details=details)
     failure: Failure | None = None
     history: list[Operation] = []
     try:
-        world.run()
+        simulation.run()
     except Violation as violation:
         failure = Failure(violation.invariant, violation.what)
     except (AssertionError, WaypostError, LookupError, TypeError, ValueError) as error:
         # A node should never raise an exception, so any exception fails the run.
         failure = Failure(f"raised {type(error).__name__}", str(error), traceback.format_exc())
     else:
-        history = world.history()
-        failure = _check_history(plan, world, history)
+        history = simulation.history()
+        failure = _check_history(plan, simulation, history)
     if failure is not None and not history:
-        history = list(world.recorder.operations)
+        history = list(simulation.recorder.operations)
     is_verbose = failure is not None or details
     return Outcome(
         seed=plan.seed,
         engine=plan.setting.engine,
-        steps=world.trace.steps,
-        virtual_ns=world.now,
-        rest_ns=world.rest,
-        trace=world.trace.digest,
-        marks=world.marks.counts,
+        steps=simulation.trace.steps,
+        virtual_ns=simulation.now,
+        rest_ns=simulation.rest,
+        trace=simulation.trace.digest,
+        marks=simulation.marks.counts,
         failure=failure,
-        lines=tuple(world.trace.lines) if is_verbose else (),
+        lines=tuple(simulation.trace.lines) if is_verbose else (),
         history=tuple(history) if is_verbose else (),
     )
 
 
-def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failure | None:
+def _check_history(plan: Plan, simulation: Simulation, history: list[Operation]) -> Failure | None:
     """Check the client history and return the first failure, if any."""
     model = RegistryModel()
     has_clock_faults = any(fault.kind == "clock_stop" for fault in plan.faults)
     verdicts = [
         ("linearizable", check_witness(model, history)),
         ("monotonic", check_monotonic(history)),
-        ("once", check_once(world.oracle.effects.once)),
+        ("once", check_once(simulation.oracle.effects.once)),
     ]
     verdicts += [
-        ("watch", check_watch(world.oracle.effects.changes, watched))
-        for watcher in world.watchers
+        ("watch", check_watch(simulation.oracle.effects.changes, watched))
+        for watcher in simulation.watchers
         for watched in watcher.histories
     ]
     if not has_clock_faults:
@@ -120,7 +120,7 @@ def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failur
         )
     for name, verdict in verdicts:
         if verdict.outcome == "unknown":
-            world.marks.hit("checker undecided")
+            simulation.marks.hit("checker undecided")
         elif not verdict.is_ok:
             return Failure(name, verdict.why, verdict=verdict)
     return None

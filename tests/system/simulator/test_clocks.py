@@ -1,3 +1,5 @@
+"""Tests for the simulated machine clock, which drifts, jumps and stops."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -5,8 +7,8 @@ from hypothesis import strategies as st
 from simulator.clocks import MachineClock
 from waypost._consensus.core.contract import FOREVER
 
-Act = tuple[str, int, int]
-acts = st.lists(
+Action = tuple[str, int, int]
+actions = st.lists(
     st.tuples(
         st.sampled_from(["jump", "stop", "go", "read"]),
         st.integers(0, 10**9),
@@ -16,13 +18,13 @@ acts = st.lists(
 )
 
 
-@given(offset=st.integers(0, 10**12), drift=st.integers(-50_000, 50_000), acts=acts)
-def test_a_clock_never_runs_backwards(offset: int, drift: int, acts: list[Act]) -> None:
+@given(offset=st.integers(0, 10**12), drift=st.integers(-50_000, 50_000), actions=actions)
+def test_clock_is_monotonic(offset: int, drift: int, actions: list[Action]) -> None:
     clock = MachineClock(offset, drift)
-    now, shown = 0, clock.read(0)
-    for act, ahead, by in acts:
+    now, previous = 0, clock.read(0)
+    for action, ahead, by in actions:
         now += ahead
-        match act:
+        match action:
             case "jump":
                 clock.jump(now, by)
             case "stop":
@@ -31,24 +33,24 @@ def test_a_clock_never_runs_backwards(offset: int, drift: int, acts: list[Act]) 
                 clock.go(now)
             case _:
                 pass
-        assert clock.read(now) >= shown
-        shown = clock.read(now)
+        assert clock.read(now) >= previous
+        previous = clock.read(now)
 
 
 @given(
     offset=st.integers(0, 10**12),
     drift=st.integers(-50_000, 50_000),
-    acts=acts,
+    actions=actions,
     local=st.integers(0, 10**10),
 )
-def test_a_clock_shows_at_least_what_was_waited_for(
-    offset: int, drift: int, acts: list[Act], local: int
+def test_when_returns_the_earliest_time_with_a_reading(
+    offset: int, drift: int, actions: list[Action], local: int
 ) -> None:
     clock = MachineClock(offset, drift)
     now = 0
-    for act, ahead, by in acts:
+    for action, ahead, by in actions:
         now += ahead
-        if act == "jump":
+        if action == "jump":
             clock.jump(now, by)
     wanted = clock.read(now) + local
     when = clock.when(wanted)
@@ -56,7 +58,7 @@ def test_a_clock_shows_at_least_what_was_waited_for(
     assert when <= now or clock.read(when - 1) < wanted
 
 
-def test_a_clock_that_stands_still_never_gets_there() -> None:
+def test_stopped_clock_does_not_advance() -> None:
     clock = MachineClock(5, 0)
     clock.stop(10)
     assert clock.read(1_000) == 15
@@ -65,6 +67,6 @@ def test_a_clock_that_stands_still_never_gets_there() -> None:
     assert clock.read(1_001) == 16
 
 
-def test_a_clock_does_not_jump_back() -> None:
+def test_backward_jump_is_rejected() -> None:
     with pytest.raises(AssertionError, match="never goes back"):
         MachineClock(0, 0).jump(1, -1)

@@ -1,3 +1,5 @@
+"""A seed determines a run, regardless of the process and its hash seed."""
+
 import os
 import subprocess
 import sys
@@ -24,7 +26,7 @@ def traces(engine: str, hash_seed: str) -> list[str]:
 
 
 @pytest.mark.parametrize("engine", ["raft", pytest.param("paxos", marks=pytest.mark.prove)])
-def test_a_seed_is_the_same_run_in_every_process(engine: Engine) -> None:
+def test_seed_gives_the_same_trace_in_every_process(engine: Engine) -> None:
     first, second = traces(engine, "1"), traces(engine, "2")
     assert first == second
     assert first == [f"{seed} {run_seed(seed, engine).trace}" for seed in SEEDS]

@@ -1,3 +1,5 @@
+"""Tests for the simulator's two drives, which store the log in memory or in a real WAL."""
+
 from random import Random
 
 import pytest
@@ -19,14 +21,14 @@ BALLOT = Ballot(1, 1, 1)
 
 
 def entries(count: int, *, after: Entry | None = None, payload: bytes = b"x") -> list[Entry]:
-    made: list[Entry] = []
+    log: list[Entry] = []
     index, chain = (0, 0) if after is None else (after.index, after.chain)
     for _ in range(count):
         index += 1
         entry = encode(index, BALLOT, KIND_BATCH, payload * index, chain)
-        made.append(entry)
+        log.append(entry)
         chain = entry.chain
-    return made
+    return log
 
 
 def drives(seed: int) -> list[MemoryDrive]:
@@ -65,7 +67,7 @@ def test_unwritten_entries_are_lost_in_a_power_loss() -> None:
         assert drive.boot().entries == ()
 
 
-def test_a_lazy_write_waits_for_one_that_asks_for_a_sync() -> None:
+def test_only_a_write_with_sync_requests_a_sync() -> None:
     drive = MemoryDrive(Random(1).randrange)
     submit(drive, Write(1, HardState(commit=1), sync=False))
     assert not drive.wants_sync
@@ -73,13 +75,13 @@ def test_a_lazy_write_waits_for_one_that_asks_for_a_sync() -> None:
     assert drive.wants_sync
 
 
-def test_recovery_that_loses_a_synced_write_is_noticed() -> None:
-    class Forgetful(WalDrive):
+def test_recovery_that_loses_a_synced_write_is_a_violation() -> None:
+    class LossyDrive(WalDrive):
         def _put(self, batch: list[Write]) -> None:
             super()._put(batch[:-1])
 
     log = entries(4)
-    drive = Forgetful(Random(1).randrange, cluster=1, node=1)
+    drive = LossyDrive(Random(1).randrange, cluster=1, node=1)
     drive.boot()
     submit(drive, Write(1, None, None, tuple(log[:2])))
     submit(drive, Write(2, None, None, tuple(log[2:])))
@@ -89,7 +91,7 @@ def test_recovery_that_loses_a_synced_write_is_noticed() -> None:
         drive.boot()
 
 
-def test_a_failed_sync_leaves_what_was_durable_before() -> None:
+def test_failed_sync_keeps_earlier_durable_writes() -> None:
     log = entries(4)
     for seed in range(10):
         for drive in drives(seed):
@@ -102,7 +104,7 @@ def test_a_failed_sync_leaves_what_was_durable_before() -> None:
             assert len(drive.boot().entries) in (2, 4)
 
 
-def test_a_newer_snapshot_than_the_log_begins_it_anew() -> None:
+def test_snapshot_beyond_the_log_replaces_the_log() -> None:
     log = entries(3)
     snap = SnapshotMeta(8, Ballot(1, 2, 1), KIND_BATCH, 77)
     for drive in drives(1):
@@ -116,9 +118,9 @@ def test_a_newer_snapshot_than_the_log_begins_it_anew() -> None:
         assert boot.entries == ()
 
 
-def test_rot_is_found_at_the_next_start() -> None:
+def test_corruption_is_detected_at_the_next_start() -> None:
     log = entries(5, payload=b"payload")
-    found = 0
+    detected = 0
     for seed in range(40):
         for drive in drives(seed):
             drive.boot()
@@ -127,13 +129,13 @@ def test_rot_is_found_at_the_next_start() -> None:
             drive.crash(0, power=True)
             assert drive.rot()
             boot = drive.boot()
-            found += bool(boot.faulty or boot.suspect or len(boot.entries) < 5)
+            detected += bool(boot.faulty or boot.suspect or len(boot.entries) < 5)
             for index in boot.faulty:
                 assert boot.entries[index - 1].frame != log[index - 1].frame
-    assert found > 40
+    assert detected > 40
 
 
-def test_an_image_keeps_what_a_snapshot_does_not_cover() -> None:
+def test_image_keeps_the_entries_after_a_snapshot() -> None:
     log = entries(5)
     image = Image()
     image.apply(Write(1, None, None, tuple(log)))

@@ -1,3 +1,5 @@
+"""Tests for the simulated network's delays, losses, partitions and clogged links."""
+
 from random import Random
 
 import msgspec
@@ -10,15 +12,15 @@ class Arrivals:
     def __init__(self) -> None:
         self.all: list[tuple[int, int, int, object]] = []
 
-    def __call__(self, at: int, source: int, target: int, parcel: object) -> None:
-        self.all.append((at, source, target, parcel))
+    def __call__(self, at: int, source: int, target: int, message: object) -> None:
+        self.all.append((at, source, target, message))
 
     @property
-    def parcels(self) -> list[object]:
-        return [parcel for *_, parcel in sorted(self.all, key=lambda row: row[0])]
+    def messages(self) -> list[object]:
+        return [message for *_, message in sorted(self.all, key=lambda row: row[0])]
 
 
-def quiet(**changes: object) -> Setting:
+def reliable_setting(**changes: object) -> Setting:
     setting = generate_plan(0, "raft").setting
     plain: dict[str, object] = {"loss_ppm": 0, "repeat_ppm": 0, "tail_ppm": 0, "in_order": False}
     return msgspec.structs.replace(setting, delay_min=MS, delay_max=9 * MS, **(plain | changes))
@@ -26,26 +28,26 @@ def quiet(**changes: object) -> Setting:
 
 def network(**changes: object) -> tuple[Network, Arrivals]:
     arrivals = Arrivals()
-    return Network(quiet(**changes), Random(7), arrivals), arrivals
+    return Network(reliable_setting(**changes), Random(7), arrivals), arrivals
 
 
-def test_a_message_arrives_once_and_within_the_delays() -> None:
+def test_message_arrives_once_within_the_delay_bounds() -> None:
     net, arrivals = network()
     for number in range(50):
         net.send(100, 0, 1, number)
-    assert sorted(arrivals.parcels) == list(range(50))  # type: ignore[type-var]
+    assert sorted(arrivals.messages) == list(range(50))  # type: ignore[type-var]
     assert all(100 + MS <= at <= 100 + 9 * MS for at, *_ in arrivals.all)
-    assert arrivals.parcels != list(range(50)), "some overtake others"
+    assert arrivals.messages != list(range(50)), "no message was reordered"
 
 
-def test_on_an_ordered_link_nothing_is_overtaken() -> None:
+def test_ordered_link_keeps_the_order() -> None:
     net, arrivals = network(in_order=True, tail_ppm=500_000)
     for number in range(50):
         net.send(number, 0, 1, number)
-    assert arrivals.parcels == list(range(50))
+    assert arrivals.messages == list(range(50))
 
 
-def test_losses_and_repetitions_come_as_often_as_drawn() -> None:
+def test_loss_and_duplication_match_their_rates() -> None:
     net, arrivals = network(loss_ppm=100_000, repeat_ppm=200_000)
     for number in range(2_000):
         net.send(0, 0, 1, number)
@@ -54,7 +56,7 @@ def test_losses_and_repetitions_come_as_often_as_drawn() -> None:
     assert len(arrivals.all) == 2_000 - net.lost + net.repeated
 
 
-def test_a_cut_link_carries_nothing_until_every_cut_is_joined() -> None:
+def test_link_stays_cut_until_every_cut_is_healed() -> None:
     net, arrivals = network()
     first, second = net.cut_links([(0, 1)]), net.cut_links([(0, 1), (1, 0)])
     net.send(0, 0, 1, "lost")
@@ -62,39 +64,39 @@ def test_a_cut_link_carries_nothing_until_every_cut_is_joined() -> None:
     net.send(0, 0, 1, "lost too")
     assert net.is_cut(0, 1)
     second(0)
-    net.send(0, 0, 1, "there")
-    assert arrivals.parcels == ["there"]
+    net.send(0, 0, 1, "delivered")
+    assert arrivals.messages == ["delivered"]
     assert net.cut == 2
 
 
-def test_a_cut_in_one_direction_leaves_the_other() -> None:
+def test_one_way_cut_keeps_the_other_direction() -> None:
     net, arrivals = network()
     net.cut_links([(0, 1)])
     net.send(0, 1, 0, "back")
-    assert arrivals.parcels == ["back"]
+    assert arrivals.messages == ["back"]
 
 
-def test_a_clog_holds_messages_back_and_loses_none() -> None:
+def test_clogged_link_delays_messages_without_loss() -> None:
     net, arrivals = network(in_order=True)
     release = net.clog((0, 1))
     for number in range(5):
         net.send(number, 0, 1, number)
     assert arrivals.all == []
     release(1_000 * MS)
-    assert arrivals.parcels == [0, 1, 2, 3, 4]
+    assert arrivals.messages == [0, 1, 2, 3, 4]
     assert all(at > 1_000 * MS for at, *_ in arrivals.all)
 
 
-def test_a_slow_link_is_slow_for_as_long_as_it_lasts() -> None:
+def test_slow_link_recovers_when_the_fault_ends() -> None:
     net, arrivals = network()
-    quicken = net.slow_down((0, 1), 500 * MS)
+    restore = net.slow_down((0, 1), 500 * MS)
     net.send(0, 0, 1, "late")
-    quicken(0)
+    restore(0)
     net.send(0, 0, 1, "soon")
-    assert arrivals.parcels == ["soon", "late"]
+    assert arrivals.messages == ["soon", "late"]
 
 
-def test_a_calm_network_loses_nothing_by_chance() -> None:
+def test_calm_disables_random_loss_and_duplication() -> None:
     net, arrivals = network(loss_ppm=900_000, repeat_ppm=900_000)
     net.calm()
     for number in range(100):

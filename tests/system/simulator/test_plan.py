@@ -1,3 +1,5 @@
+"""Tests for generating a run's settings, faults and workload from a seed."""
+
 from collections import Counter
 from typing import get_args
 
@@ -6,19 +8,19 @@ import pytest
 from simulator.plan import ENGINES, LEADER, MS, FaultKind, generate_plan
 
 
-def test_the_same_seed_is_the_same_plan() -> None:
+def test_plan_is_determined_by_its_seed() -> None:
     assert generate_plan(5, "raft") == generate_plan(5, "raft")
     assert generate_plan(5, "raft") != generate_plan(6, "raft")
 
 
-def test_both_engines_meet_the_same_faults_and_the_same_work() -> None:
+def test_engines_get_the_same_faults_and_workload() -> None:
     for seed in range(20):
         raft, paxos = (generate_plan(seed, engine) for engine in ENGINES)
         assert (raft.faults, raft.tasks, raft.horizon) == (paxos.faults, paxos.tasks, paxos.horizon)
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_a_plan_names_only_machines_and_clients_that_there_are(seed: int) -> None:
+def test_plan_refers_only_to_existing_machines_and_clients(seed: int) -> None:
     plan = generate_plan(seed, "raft")
     setting = plan.setting
     machines = range(setting.members + setting.spares)
@@ -34,10 +36,10 @@ def test_a_plan_names_only_machines_and_clients_that_there_are(seed: int) -> Non
     assert list(plan.faults) == sorted(plan.faults, key=lambda fault: fault.at)
 
 
-def test_every_kind_of_fault_is_drawn_and_no_seed_has_all() -> None:
+def test_seeds_use_subsets_that_cover_all_fault_kinds() -> None:
     kinds = [Counter(f.kind for f in generate_plan(seed, "raft").faults) for seed in range(300)]
     total = Counter[str]()
-    for some in kinds:
-        total.update(some)
-        assert len(some) < 20
+    for counts in kinds:
+        total.update(counts)
+        assert len(counts) < 20
     assert set(total) == set(get_args(FaultKind))

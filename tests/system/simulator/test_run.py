@@ -1,3 +1,5 @@
+"""Tests that run whole simulations."""
+
 import gc
 
 import pytest
@@ -10,10 +12,10 @@ from simulator.run import run_plan
 from waypost._server.registry.writes.replica import Replica
 
 
-@pytest.mark.timeout(600)  # a minute and a half of processor time
+@pytest.mark.timeout(600)  # The test needs about 90 s of CPU time.
 @pytest.mark.prove
 @pytest.mark.parametrize("engine", ENGINES)
-def test_three_hundred_seeds_hold(engine: Engine) -> None:
+def test_300_seeds_pass_and_reach_every_situation(engine: Engine) -> None:
     summary = Summary(engine)
     for outcome in run_all(engine, range(300), 1):
         assert outcome.failure is None, format_run(generate_plan(outcome.seed, engine), outcome)
@@ -60,10 +62,10 @@ REACHED = (
     "attack rejected: unauthenticated",
     "writes under attack",
 )
-"""Situations that 300 seeds must come to, or they prove little."""
+"""The situations that the seeds must reach for their result to be meaningful."""
 
 
-def test_no_member_is_removed_while_the_rest_would_be_no_majority() -> None:
+def test_shrinking_during_a_disk_wipe_keeps_a_majority() -> None:
     plan = generate_plan(120, "raft")
     setting = structs.replace(plan.setting, members=3, spares=0)
     faults = (
@@ -76,24 +78,24 @@ def test_no_member_is_removed_while_the_rest_would_be_no_majority() -> None:
 
 
 @pytest.mark.parametrize("seed", [2, 7])
-def test_a_run_on_two_processes_is_the_run_on_one(seed: int) -> None:
-    alone = [outcome.trace for outcome in run_all("raft", range(seed, seed + 2), 1)]
-    together = [outcome.trace for outcome in run_all("raft", range(seed, seed + 2), 2)]
-    assert sorted(alone) == sorted(together)
+def test_parallel_run_gives_the_same_traces(seed: int) -> None:
+    serial = [outcome.trace for outcome in run_all("raft", range(seed, seed + 2), 1)]
+    parallel = [outcome.trace for outcome in run_all("raft", range(seed, seed + 2), 2)]
+    assert sorted(serial) == sorted(parallel)
 
 
-def test_a_story_tells_what_happened() -> None:
+def test_report_lists_the_events_of_a_run() -> None:
     plan = generate_plan(4, "raft")
     output = format_run(plan, run_plan(plan, details=True))
     assert "the faults stop" in output
     assert "starts as node" in output
 
 
-def test_a_node_that_crashed_with_open_writes_does_not_stay_in_memory() -> None:
+def test_crashed_node_with_pending_writes_is_freed() -> None:
     def count() -> int:
         gc.collect()
         return sum(type(each) is Replica for each in gc.get_objects())
 
     before = count()
-    list(run_all("raft", (19, 23, 27), 1))  # every fourth seed has identities
+    list(run_all("raft", (19, 23, 27), 1))  # These seeds have identities, like every fourth seed.
     assert count() <= before

@@ -27,7 +27,7 @@ def op(
 def random_history(
     seed: int, *, count: int, clients: int, instances: int = 3, keys: int = 1, reads: float = 0.5
 ) -> list[Operation]:
-    """A registry with a point in time for each operation, somewhere between call and return."""
+    """Return a history in which each operation takes effect between its call and its return."""
     rng = random.Random(seed)
     names = [f"c{n}" for n in range(clients)]
     free_at = dict.fromkeys(names, 0)
@@ -42,10 +42,10 @@ def random_history(
         back = now + rng.randint(1, 30)
         free_at[client] = back + 1
         key = f"s{rng.randrange(keys)}"
-        held = state[key]
+        registered = state[key]
         name = f"i{rng.randrange(instances)}"
         if rng.random() < reads:
-            rows = tuple((n, *held[n]) for n in sorted(held))
+            rows = tuple((n, *registered[n]) for n in sorted(registered))
             history.append(
                 op(client, "resolve", result=rows, at=(call, back), index=index, key=key)
             )
@@ -56,16 +56,16 @@ def random_history(
         result = "ok"
         if kind == "register":
             args = (name, f"v{number}")
-            health = held[name][1] if name in held and held[name][1] == "draining" else "passing"
-            held[name] = (f"v{number}", health)
-        elif name not in held:
+            health = registered[name][1] if name in registered and registered[name][1] == "draining" else "passing"
+            registered[name] = (f"v{number}", health)
+        elif name not in registered:
             result = UNKNOWN
             args = args if kind == "deregister" else (name, "critical")
         elif kind == "deregister":
-            del held[name]
+            del registered[name]
         else:
             args = (name, rng.choice(HEALTHS))
-            held[name] = (held[name][0], args[1])
+            registered[name] = (registered[name][0], args[1])
         history.append(
             op(client, kind, *args, result=result, at=(call, back), index=index, key=key, place=0)
         )
@@ -73,12 +73,12 @@ def random_history(
 
 
 def has_an_order(model: Model[Hashable], operations: list[Operation]) -> bool:
-    """Try every order of every choice of those that never came back: slow, and plainly right."""
-    due = [o for o in operations if o.back is not None]
-    open_ = [o for o in operations if o.back is None]
-    for choice in range(1 << len(open_)):
-        some = due + [o for n, o in enumerate(open_) if choice >> n & 1]
-        if any(_fits(model, order) for order in permutations(some)):
+    """Check linearizability by brute force, with every subset of the unfinished operations."""
+    finished = [o for o in operations if o.back is not None]
+    unfinished = [o for o in operations if o.back is None]
+    for choice in range(1 << len(unfinished)):
+        chosen = finished + [o for n, o in enumerate(unfinished) if choice >> n & 1]
+        if any(_fits(model, order) for order in permutations(chosen)):
             return True
     return False
 

@@ -1,3 +1,5 @@
+"""Tests for shrinking a failing history."""
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -12,8 +14,8 @@ from tests.system.simulator.checkers.histories import random_history
 
 @given(st.lists(st.integers(0, 9), max_size=30), st.sets(st.integers(0, 9), min_size=1, max_size=3))
 def test_ddmin_result_fails_and_is_minimal(items: list[int], wanted: set[int]) -> None:
-    def fails(some: list[int]) -> bool:
-        return wanted <= set(some)
+    def fails(candidate: list[int]) -> bool:
+        return wanted <= set(candidate)
 
     if not fails(items):
         return
@@ -23,10 +25,10 @@ def test_ddmin_result_fails_and_is_minimal(items: list[int], wanted: set[int]) -
     assert not any(fails(retained[:n] + retained[n + 1 :]) for n in range(len(retained)))
 
 
-def test_ddmin_stops_when_its_tries_are_used_up() -> None:
+def test_ddmin_stops_at_its_attempt_limit() -> None:
     attempts: list[int] = []
 
-    ddmin(list(range(100)), lambda some: bool(attempts.append(len(some))) or 50 in some, attempts=5)
+    ddmin(list(range(100)), lambda candidate: bool(attempts.append(len(candidate))) or 50 in candidate, attempts=5)
 
     assert len(attempts) == 5
 
@@ -35,8 +37,8 @@ def test_unconditional_failure_shrinks_to_an_empty_list() -> None:
     assert ddmin([1, 2, 3], lambda _: True) == []
 
 
-def broken(seed: int) -> list[Operation]:
-    """One read in the middle of many operations saw a state of long before."""
+def invalid_history(seed: int) -> list[Operation]:
+    """Return a long history in which one read returns an instance that was never registered."""
     history = random_history(seed, count=200, clients=3, instances=4)
     reads = [n for n, each in enumerate(history) if each.kind == "resolve"]
     at = reads[len(reads) // 2]
@@ -50,10 +52,10 @@ def fails(history: list[Operation]) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_failing_history_of_hundreds_shrinks_to_one_read_and_what_is_about_one_instance(
+def test_history_shrinks_to_one_read_and_one_instance(
     seed: int,
 ) -> None:
-    small = minimise(broken(seed), fails)
+    small = minimise(invalid_history(seed), fails)
 
     assert fails(small)
     assert sum(each.kind == "resolve" for each in small) == 1
@@ -62,12 +64,12 @@ def test_a_failing_history_of_hundreds_shrinks_to_one_read_and_what_is_about_one
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_nothing_that_shrinking_does_makes_a_good_history_fail(seed: int) -> None:
+def test_shrinking_never_makes_a_valid_history_fail(seed: int) -> None:
     history = random_history(seed, count=80, clients=4, instances=4)
     with pytest.raises(AssertionError, match="does not fail"):
         minimise(history, fails)
     assert not any(fails(until(history, timestamp)) for timestamp in range(0, 500, 50))
-    # The steps of minimise, told now and then that it still fails: each leaves it good.
+    # Pretend that every third candidate fails, and check that all candidates are valid.
     tried: list[list[Operation]] = []
-    minimise(history, lambda some: bool(tried.append(list(some))) or len(tried) % 3 == 1)
-    assert not any(fails(some) for some in tried)
+    minimise(history, lambda candidate: bool(tried.append(list(candidate))) or len(tried) % 3 == 1)
+    assert not any(fails(candidate) for candidate in tried)

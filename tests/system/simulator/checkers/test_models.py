@@ -1,3 +1,5 @@
+"""Tests for the reference model of keys and services."""
+
 import msgspec
 
 from simulator.checkers.models import RegistryModel
@@ -18,7 +20,7 @@ def completed(operation: Operation, back: int) -> Operation:
     return msgspec.structs.replace(operation, back=back)
 
 
-def test_a_key_is_swapped_only_from_what_it_holds() -> None:
+def test_cas_succeeds_only_if_the_value_matches() -> None:
     first = completed(swap("", "1", "ok", 1), 1)
     assert verdict(first, completed(swap("1", "2", "ok", 2), 2)) == "ok"
     assert verdict(first, completed(swap("0", "2", "no", 2), 2)) == "ok"
@@ -26,14 +28,14 @@ def test_a_key_is_swapped_only_from_what_it_holds() -> None:
     assert verdict(first, completed(swap("1", "2", "no", 2), 2)) == "violation"
 
 
-def test_a_swap_that_nobody_heard_of_took_effect_if_it_fitted() -> None:
+def test_unfinished_cas_applies_only_if_the_value_matches() -> None:
     first = completed(swap("", "1", "ok", 1), 1)
     then = op("y", "read", result="2", at=(9, 10), index=3, key="k")
     assert verdict(first, swap("1", "2", "", 2), then) == "ok"
     assert verdict(first, swap("0", "2", "", 2), then) == "violation"
 
 
-def test_a_key_that_was_removed_holds_nothing() -> None:
+def test_deleted_key_reads_as_empty() -> None:
     write = op("x", "write", "1", at=(1, 2), index=1, key="k")
     gone = op("x", "write", "", at=(3, 4), index=2, key="k")
     seen = op("y", "read", result="", at=(5, 6), index=2, key="k")
@@ -41,7 +43,7 @@ def test_a_key_that_was_removed_holds_nothing() -> None:
     assert verdict(write, seen) == "violation"
 
 
-def test_services_and_keys_stand_in_one_history() -> None:
+def test_history_may_mix_services_and_keys() -> None:
     row = ("a", "1", "passing")
     assert (
         verdict(

@@ -1,3 +1,5 @@
+"""Tests for drawing and encoding a history."""
+
 import re
 from xml.etree import ElementTree
 
@@ -16,13 +18,13 @@ HISTORY = [
 
 
 def svg_of(page: str) -> ElementTree.Element:
-    found = re.search(r"<svg.*</svg>", page, re.DOTALL)
-    assert found is not None
-    quoted = re.sub(r" class=(\w+)", r' class="\1"', found[0])
+    match = re.search(r"<svg.*</svg>", page, re.DOTALL)
+    assert match is not None
+    quoted = re.sub(r" class=(\w+)", r' class="\1"', match[0])
     return ElementTree.fromstring(quoted.replace(' xmlns="http://www.w3.org/2000/svg"', ""))
 
 
-def test_every_operation_has_a_bar_and_the_impossible_one_is_marked() -> None:
+def test_page_draws_each_operation_and_marks_the_culprit() -> None:
     verdict = check_linearizable(ServicesModel(), HISTORY)
 
     page = draw("a < b", HISTORY, verdict, [Mark(25, "leader crashed")])
@@ -35,7 +37,7 @@ def test_every_operation_has_a_bar_and_the_impossible_one_is_marked() -> None:
     assert "violation" in page
 
 
-def test_the_page_fetches_nothing() -> None:
+def test_page_loads_no_external_resources() -> None:
     page = draw("x", HISTORY)
 
     assert "src=" not in page
@@ -43,7 +45,7 @@ def test_the_page_fetches_nothing() -> None:
     assert "<script" not in page
 
 
-def test_concurrent_operations_of_a_client_are_drawn_in_separate_rows() -> None:
+def test_concurrent_operations_get_separate_rows() -> None:
     both = [op("x", "resolve", result=(), at=(0, 10)), op("x", "resolve", result=(), at=(5, 15))]
 
     bars = svg_of(draw("x", both)).findall("g/rect")
@@ -51,7 +53,7 @@ def test_concurrent_operations_of_a_client_are_drawn_in_separate_rows() -> None:
     assert bars[0].get("y") != bars[1].get("y")
 
 
-def test_times_are_drawn_in_their_order() -> None:
+def test_bars_are_ordered_by_call_time() -> None:
     history = random_history(4, count=60, clients=4)
     bars = svg_of(draw("x", history)).findall("g/rect")
 
@@ -60,7 +62,7 @@ def test_times_are_drawn_in_their_order() -> None:
     assert sorted(range(60), key=lambda n: calls[n]) == sorted(range(60), key=lambda n: starts[n])
 
 
-def test_a_history_in_a_file_is_the_same_when_it_is_read_back() -> None:
+def test_history_round_trips() -> None:
     history = [*random_history(5, count=40, clients=3), *HISTORY]
 
     assert decode_history(encode_history(history)) == history

@@ -1,3 +1,5 @@
+"""Tests for the checker that compares a watch's events with the log."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +21,7 @@ def watched(
     return WatchHistory("w", key, since, events, upto)
 
 
-def test_a_watch_that_was_told_every_change_once_and_in_order_is_content() -> None:
+def test_complete_ordered_watch_passes() -> None:
     assert check_watch(LOG, watched(LOG[0], LOG[2], LOG[3], LOG[4])).is_ok
     assert check_watch(LOG, watched(*LOG, key="")).is_ok
     assert check_watch(LOG, watched(LOG[2], LOG[3], since=1, upto=4)).is_ok
@@ -38,7 +40,7 @@ def test_a_watch_that_was_told_every_change_once_and_in_order_is_content() -> No
         ((*LOG,), "not in the log"),
     ],
 )
-def test_a_watch_that_misses_repeats_swaps_or_invents_is_found(
+def test_wrong_event_sequence_is_a_violation(
     reported: tuple[WatchEvent[str], ...], words: str
 ) -> None:
     verdict = check_watch(LOG, watched(*reported))
@@ -47,13 +49,13 @@ def test_a_watch_that_misses_repeats_swaps_or_invents_is_found(
     assert words in verdict.why
 
 
-def test_a_watch_that_is_told_what_its_cursor_covers_is_found() -> None:
+def test_event_before_the_cursor_is_a_violation() -> None:
     verdict = check_watch(LOG, watched(LOG[0], LOG[2], LOG[3], LOG[4], since=1))
 
     assert "which its snapshot or cursor covers" in verdict.why
 
 
-def test_catching_up_reports_only_the_last_change_of_each_instance() -> None:
+def test_catch_up_reports_the_last_change_of_each_instance() -> None:
     a_up, b_up, a_down = log = [
         WatchEvent(1, "web", "up", "a"),
         WatchEvent(2, "web", "up", "b"),
@@ -70,7 +72,7 @@ def test_catching_up_reports_only_the_last_change_of_each_instance() -> None:
 
 
 @given(st.lists(st.integers(0, 3), max_size=20), st.integers(0, 20), st.integers(0, 20), st.data())
-def test_every_stretch_passes_and_no_stretch_with_one_change_left_out(
+def test_omitting_any_event_is_a_violation(
     raw: list[int], since: int, length: int, data: st.DataObject
 ) -> None:
     log = [WatchEvent(n + 1, f"s{key}", n) for n, key in enumerate(raw)]

@@ -1,3 +1,5 @@
+"""Tests for the linearizability checker that searches for an order (Wing, Gong and Lowe)."""
+
 import random
 
 import msgspec
@@ -17,11 +19,11 @@ def services(*history: Operation) -> str:
     return check_linearizable(ServicesModel(), history).outcome
 
 
-def test_nothing_at_all_is_in_order() -> None:
+def test_empty_history_passes() -> None:
     assert services() == "ok"
 
 
-def test_a_read_may_see_a_write_that_is_still_open() -> None:
+def test_read_may_see_a_pending_write() -> None:
     assert (
         services(
             op("x", "register", "a", "1", at=(0, 100)),
@@ -31,7 +33,7 @@ def test_a_read_may_see_a_write_that_is_still_open() -> None:
     )
 
 
-def test_no_read_may_unsee_what_an_earlier_one_saw() -> None:
+def test_later_read_must_see_an_observed_write() -> None:
     verdict = check_linearizable(
         ServicesModel(),
         [
@@ -46,7 +48,7 @@ def test_no_read_may_unsee_what_an_earlier_one_saw() -> None:
     assert "resolve web" in verdict.why
 
 
-def test_a_write_that_never_came_back_may_happen_late_or_never() -> None:
+def test_unfinished_write_may_apply_late_or_never() -> None:
     lost = op("x", "register", "a", "1", at=(0, None))
 
     assert services(lost, op("y", "resolve", result=(), at=(10, 20))) == "ok"
@@ -54,7 +56,7 @@ def test_a_write_that_never_came_back_may_happen_late_or_never() -> None:
     assert services(lost, op("y", "resolve", result=(), at=(10, 20)), late) == "ok"
 
 
-def test_it_cannot_happen_and_unhappen() -> None:
+def test_unfinished_write_cannot_be_undone() -> None:
     assert (
         services(
             op("x", "register", "a", "1", at=(0, None)),
@@ -65,7 +67,7 @@ def test_it_cannot_happen_and_unhappen() -> None:
     )
 
 
-def test_a_retry_that_counts_twice_is_found() -> None:
+def test_write_applied_twice_is_a_violation() -> None:
     assert (
         check_linearizable(
             Counter(),
@@ -78,7 +80,7 @@ def test_a_retry_that_counts_twice_is_found() -> None:
     )
 
 
-def test_operations_of_different_services_do_not_touch_each_other() -> None:
+def test_services_are_independent() -> None:
     assert (
         services(
             op("x", "register", "a", "1", at=(0, 10)),
@@ -88,7 +90,7 @@ def test_operations_of_different_services_do_not_touch_each_other() -> None:
     )
 
 
-def test_reads_that_may_be_stale_are_not_its_business() -> None:
+def test_stale_reads_are_ignored() -> None:
     assert (
         services(
             op("x", "register", "a", "1", at=(0, 10)),
@@ -98,7 +100,7 @@ def test_reads_that_may_be_stale_are_not_its_business() -> None:
     )
 
 
-def test_beyond_its_budget_it_is_undecided_and_never_ok() -> None:
+def test_exceeding_the_step_limit_gives_unknown() -> None:
     history = random_history(3, count=50, clients=5)
 
     verdict = check_linearizable(ServicesModel(), history, steps_max=10)
@@ -109,7 +111,7 @@ def test_beyond_its_budget_it_is_undecided_and_never_ok() -> None:
 
 @given(st.integers(0, 10**9))
 @settings(max_examples=60, deadline=None)
-def test_a_history_made_from_an_order_has_one(seed: int) -> None:
+def test_linearizable_history_passes(seed: int) -> None:
     history = random_history(seed, count=120, clients=5, keys=2)
 
     assert services(*history) == "ok"
@@ -117,7 +119,7 @@ def test_a_history_made_from_an_order_has_one(seed: int) -> None:
 
 @given(st.integers(0, 10**9))
 @settings(max_examples=30, deadline=None)
-def test_it_still_has_one_when_some_never_came_back(seed: int) -> None:
+def test_history_with_unfinished_operations_passes(seed: int) -> None:
     rng = random.Random(seed)
     history = [
         msgspec.structs.replace(each, back=None, result=None) if rng.random() < 0.05 else each
@@ -129,7 +131,7 @@ def test_it_still_has_one_when_some_never_came_back(seed: int) -> None:
 
 @given(st.integers(0, 10**9), st.data())
 @settings(max_examples=40, deadline=None)
-def test_a_read_of_what_nobody_wrote_is_found(seed: int, data: st.DataObject) -> None:
+def test_read_of_an_unwritten_value_is_a_violation(seed: int, data: st.DataObject) -> None:
     history = random_history(seed, count=60, clients=4)
     reads = [n for n, each in enumerate(history) if each.kind == "resolve"]
     if not reads:
@@ -141,7 +143,7 @@ def test_a_read_of_what_nobody_wrote_is_found(seed: int, data: st.DataObject) ->
 
 
 def cell_histories() -> st.SearchStrategy[list[Operation]]:
-    """Anything at all, right or wrong: a few operations on one cell with two values."""
+    """Generate short histories, valid or not, on one cell with two values."""
     value = st.sampled_from("ab")
     times = st.tuples(st.integers(0, 12), st.integers(0, 8))
 
@@ -169,16 +171,16 @@ def cell_histories() -> st.SearchStrategy[list[Operation]]:
 
 @given(cell_histories())
 @settings(max_examples=150)
-def test_it_says_what_trying_every_order_says(history: list[Operation]) -> None:
+def test_verdict_matches_brute_force(history: list[Operation]) -> None:
     history = [each for each in history if each.back is not None or each.kind != "read"]
 
-    found = check_linearizable(Cell(), history).is_ok
+    is_ok = check_linearizable(Cell(), history).is_ok
 
-    assert found == has_an_order(Cell(), history)  # type: ignore[arg-type]
+    assert is_ok == has_an_order(Cell(), history)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_thousand_operations_of_five_clients_are_far_within_its_budget(seed: int) -> None:
+def test_long_history_stays_within_the_step_limit(seed: int) -> None:
     verdict = check_linearizable(ServicesModel(), random_history(seed, count=1_000, clients=5))
 
     assert verdict.is_ok

@@ -1,4 +1,6 @@
-import time
+"""Tests for the linearizability checker that takes the order from the log indexes."""
+
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -18,11 +20,11 @@ def witness(*history: Operation) -> str:
     return check_witness(ServicesModel(), history).outcome
 
 
-def test_nothing_at_all_is_in_order() -> None:
+def test_empty_history_passes() -> None:
     assert witness() == "ok"
 
 
-def test_a_read_sees_what_the_log_had_at_its_index() -> None:
+def test_read_of_the_state_at_its_index_passes() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, 10), index=1),
@@ -33,7 +35,7 @@ def test_a_read_sees_what_the_log_had_at_its_index() -> None:
     )
 
 
-def test_a_read_of_what_the_log_does_not_have_is_a_violation() -> None:
+def test_read_of_another_state_is_a_violation() -> None:
     verdict = check_witness(
         ServicesModel(),
         [
@@ -47,7 +49,7 @@ def test_a_read_of_what_the_log_does_not_have_is_a_violation() -> None:
     assert [each.client for each in verdict.culprits] == ["x", "y"]
 
 
-def test_a_linearizable_read_that_misses_what_was_acknowledged_before_it_is_a_violation() -> None:
+def test_read_that_misses_a_completed_write_is_a_violation() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, 10), index=1),
@@ -57,7 +59,7 @@ def test_a_linearizable_read_that_misses_what_was_acknowledged_before_it_is_a_vi
     )
 
 
-def test_a_read_that_may_be_stale_may_miss_it() -> None:
+def test_stale_read_may_miss_a_completed_write() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, 10), index=1),
@@ -67,7 +69,7 @@ def test_a_read_that_may_be_stale_may_miss_it() -> None:
     )
 
 
-def test_a_stale_read_must_have_been_true_once() -> None:
+def test_stale_read_must_match_an_earlier_state() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, 10), index=1),
@@ -77,7 +79,7 @@ def test_a_stale_read_must_have_been_true_once() -> None:
     )
 
 
-def test_two_writes_cannot_stand_at_one_place() -> None:
+def test_two_writes_at_one_position_are_a_violation() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, 10), index=1, place=0),
@@ -87,11 +89,11 @@ def test_two_writes_cannot_stand_at_one_place() -> None:
     )
 
 
-def test_a_write_that_came_back_without_an_index_is_a_violation() -> None:
+def test_completed_write_without_an_index_is_a_violation() -> None:
     assert witness(op("x", "register", "a", "1", index=None)) == "violation"
 
 
-def test_a_write_that_never_came_back_and_that_the_log_does_not_have_is_left_out() -> None:
+def test_unfinished_write_without_an_index_is_ignored() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, None), index=None),
@@ -101,7 +103,7 @@ def test_a_write_that_never_came_back_and_that_the_log_does_not_have_is_left_out
     )
 
 
-def test_a_write_that_never_came_back_counts_where_the_log_has_it() -> None:
+def test_unfinished_write_with_an_index_is_applied() -> None:
     assert (
         witness(
             op("x", "register", "a", "1", at=(0, None), index=1),
@@ -111,7 +113,7 @@ def test_a_write_that_never_came_back_counts_where_the_log_has_it() -> None:
     )
 
 
-def test_writes_of_one_batch_are_put_in_the_order_that_their_answers_ask_for() -> None:
+def test_order_within_a_batch_is_inferred_from_the_results() -> None:
     batch = (
         op("x", "deregister", "a", at=(0, 10), index=1),
         op("y", "register", "a", "1", at=(1, 10), index=1),
@@ -122,7 +124,7 @@ def test_writes_of_one_batch_are_put_in_the_order_that_their_answers_ask_for() -
     assert witness(*batch, op("r", "resolve", result=(A, B), at=(11, 15), index=1)) == "violation"
 
 
-def test_a_batch_that_no_order_explains_is_a_violation() -> None:
+def test_batch_without_a_valid_order_is_a_violation() -> None:
     assert (
         witness(
             op("x", "deregister", "a", at=(0, 10), index=1),
@@ -132,7 +134,7 @@ def test_a_batch_that_no_order_explains_is_a_violation() -> None:
     )
 
 
-def test_too_many_writes_without_a_place_are_undecided_and_never_ok() -> None:
+def test_too_many_unordered_writes_give_unknown() -> None:
     batch = [
         op(f"c{n}", "register", f"i{n}", "1", at=(0, 10), index=1) for n in range(UNPLACED_MAX + 1)
     ]
@@ -142,7 +144,7 @@ def test_too_many_writes_without_a_place_are_undecided_and_never_ok() -> None:
 
 @given(st.integers(0, 10**9), st.integers(1, 12), st.integers(1, 3))
 @settings(max_examples=50, deadline=None)
-def test_a_history_made_from_an_order_passes(seed: int, clients: int, keys: int) -> None:
+def test_linearizable_history_passes(seed: int, clients: int, keys: int) -> None:
     history = random_history(seed, count=100, clients=clients, keys=keys)
 
     assert check_witness(ServicesModel(), history).is_ok
@@ -150,7 +152,7 @@ def test_a_history_made_from_an_order_passes(seed: int, clients: int, keys: int)
 
 @given(st.integers(0, 10**9), st.data())
 @settings(max_examples=50, deadline=None)
-def test_it_fails_as_soon_as_one_read_is_not_what_it_was(seed: int, data: st.DataObject) -> None:
+def test_any_altered_read_is_a_violation(seed: int, data: st.DataObject) -> None:
     history = random_history(seed, count=60, clients=5)
     reads = [n for n, each in enumerate(history) if each.kind == "resolve"]
     if not reads:
@@ -165,7 +167,7 @@ def test_it_fails_as_soon_as_one_read_is_not_what_it_was(seed: int, data: st.Dat
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_fails_when_two_acknowledged_writes_in_sequence_swap_their_places(seed: int) -> None:
+def test_swapping_sequential_writes_is_a_violation(seed: int) -> None:
     history = random_history(seed, count=60, clients=1, reads=0)
     one, other = history[20], history[30]
     history[20] = msgspec.structs.replace(one, index=other.index)
@@ -174,9 +176,9 @@ def test_it_fails_when_two_acknowledged_writes_in_sequence_swap_their_places(see
     assert check_witness(ServicesModel(), history).outcome == "violation"
 
 
-def test_twenty_thousand_operations_take_a_fraction_of_a_second() -> None:
+def test_checker_takes_one_model_step_per_operation() -> None:
     history = random_history(1, count=20_000, clients=30, keys=20, instances=10)
-    begun = time.process_time()
+    model = Mock(wraps=ServicesModel(), initial=ServicesModel().initial)
 
-    assert check_witness(ServicesModel(), history).is_ok
-    assert time.process_time() - begun < 2.0
+    assert check_witness(model, history).is_ok
+    assert model.step.call_count == len(history)

@@ -8,18 +8,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from waypost._protocol.certificates import registry_certificate, registry_key, server_certificate
 
-AUTHORITY = registry_key(b"somebody else")
+AUTHORITY = registry_key(b"external authority")
 AUTHORITY_PEM = registry_certificate(AUTHORITY).public_bytes(Encoding.PEM).decode()
 
 
 def write_own(folder: Path, ends: datetime.datetime, name: str = "localhost") -> tuple[str, str]:
-    """Write one that is valid from now on; returns the names of its file and of its key's."""
+    """Write a currently valid certificate and its key, and return the paths of both files."""
     key = ec.generate_private_key(ec.SECP256R1())
     begins = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1)
-    made = server_certificate([name], key, AUTHORITY, begins, ends)
+    signed = server_certificate([name], key, AUTHORITY, begins, ends)
     certificate, private = folder / "cert.pem", folder / "key.pem"
     private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-    certificate.write_bytes(made.public_bytes(Encoding.PEM))
+    certificate.write_bytes(signed.public_bytes(Encoding.PEM))
     return str(certificate), str(private)
 
 

@@ -17,71 +17,66 @@ WORDS = "correct horse battery staple correct horse battery staple"
 
 
 async def keys_of(directory: Path, name: str, secret: str) -> NodeKeys:
-    """The keys of a node that was given this secret."""
+    """Open the keys of a node that is started with this secret."""
     file = directory / "secret"
     file.write_text(secret + "\n")
     config = NodeConfig(name=name, data_dir=str(directory / name), secret_file=str(file))
     return await open_keys(config)
 
 
-async def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
-    """The keys that the client and the server have seen of each other."""
+async def handshake(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
+    """Connect, and return the server's and the client's key as the other side saw them."""
+    client_key: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-    async def meet() -> tuple[bytes, bytes]:
-        seen: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    async def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        client_key.set_result(peer_credentials(writer.transport).key)
+        writer.close()
 
-        async def handshake(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            seen.set_result(peer_credentials(writer.transport).key)
+    async with await asyncio.start_server(accept, "127.0.0.1", 0, ssl=server.accepts) as listener:
+        port = listener.sockets[0].getsockname()[1]
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)
+        server_key = peer_credentials(writer.transport).key
+        try:
+            await reader.read()  # In TLS 1.3, a rejection arrives after the client's handshake.
+            if not client_key.done():
+                raise ConnectionRefusedError
+            return server_key, client_key.result()
+        finally:
             writer.close()
 
-        listening = await asyncio.start_server(handshake, "127.0.0.1", 0, ssl=server.accepts)
-        async with listening:
-            port = listening.sockets[0].getsockname()[1]
-            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)
-            shown = peer_credentials(writer.transport).key
-            try:
-                await reader.read()  # a server that refuses the client says so only now
-                if not seen.done():
-                    raise ConnectionRefusedError
-                return shown, seen.result()
-            finally:
-                writer.close()
 
-    return await meet()
-
-
-async def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_other(
+async def test_nodes_with_the_same_secret_authenticate_each_other(
     tmp_path: Path,
 ) -> None:
     secret = generate_cluster_secret()
     a, b = [await keys_of(tmp_path, name, secret) for name in "ab"]
 
     assert a.fingerprint == b.fingerprint
-    assert await met(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
+    assert await handshake(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
     assert a.key_hash != b.key_hash
 
 
-async def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> None:
+async def test_nodes_with_different_secrets_reject_each_other(tmp_path: Path) -> None:
     a, other_cluster = [await keys_of(tmp_path, name, generate_cluster_secret()) for name in "ab"]
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        await met(a, other_cluster.dials["ssl"])
-    other_cluster.dials["ssl"].verify_mode = ssl.CERT_NONE  # it may believe anybody
+        await handshake(a, other_cluster.dials["ssl"])
+    other_cluster.dials["ssl"].verify_mode = ssl.CERT_NONE  # Only the server verifies now.
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        await met(a, other_cluster.dials["ssl"])
+        await handshake(a, other_cluster.dials["ssl"])
 
 
-async def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(
+async def test_client_without_a_certificate_connects_without_a_key(
     tmp_path: Path,
 ) -> None:
     a = await keys_of(tmp_path, "a", generate_cluster_secret())
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
 
-    assert (await met(a, client))[1] == b""
+    assert (await handshake(a, client))[1] == b""
 
 
-async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) -> None:
+async def test_key_and_secret_are_stored_in_private_files(tmp_path: Path) -> None:
     before = await keys_of(tmp_path, "a", generate_cluster_secret())
 
     again = NodeKeys(str(tmp_path / "a"), "a")
@@ -92,7 +87,7 @@ async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Pa
     assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
 
 
-async def test_a_directory_has_one_secret(tmp_path: Path) -> None:
+async def test_directory_rejects_a_different_secret(tmp_path: Path) -> None:
     await keys_of(tmp_path, "a", generate_cluster_secret())
 
     with pytest.raises(Invalid, match="secret does not match"):
@@ -107,14 +102,14 @@ async def test_a_directory_has_one_secret(tmp_path: Path) -> None:
         "8b7d1c52-3f0e-4a6b-9c2d-e1f4a5b6c7d8",
     ],
 )
-async def test_a_random_secret_of_the_users_own_is_taken(tmp_path: Path, secret: str) -> None:
+async def test_random_user_supplied_secret_is_accepted(tmp_path: Path, secret: str) -> None:
     assert (await keys_of(tmp_path, "a", secret)).fingerprint == (
         await keys_of(tmp_path, "b", secret)
     ).fingerprint
 
 
 @pytest.mark.parametrize("secret", ["", "password", WORDS, "0" * 64, "ab12"])
-async def test_a_secret_that_could_be_guessed_is_refused_and_not_repeated(
+async def test_weak_secret_is_rejected_without_being_echoed(
     tmp_path: Path, secret: str
 ) -> None:
     with pytest.raises(Invalid, match="cluster secret") as refused:
@@ -122,7 +117,7 @@ async def test_a_secret_that_could_be_guessed_is_refused_and_not_repeated(
     assert not secret or secret not in str(refused.value)
 
 
-async def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_path: Path) -> None:
+async def test_incomplete_secret_is_reported_as_incomplete(tmp_path: Path) -> None:
     text = generate_cluster_secret()
 
     for cut in (text[:-1], text[:-8], text[:20] + "a" + text[20:], text[:-1] + "_"):

@@ -33,34 +33,34 @@ class Clock:
         return self.now_s
 
 
-def shown(server: ssl.SSLContext, name: str, authority: str = REGISTRY_PEM) -> bytes:
-    """The certificate that a client is shown, if it accepts it."""
+def accepted_certificate(server: ssl.SSLContext, name: str, authority: str = REGISTRY_PEM) -> bytes:
+    """Complete a handshake in memory, and return the certificate that the client accepted."""
     client = ssl.create_default_context(cadata=authority)
-    client.verify_flags |= ssl.VERIFY_X509_STRICT  # as Python 3.13 does by itself
+    client.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    near = client.wrap_bio(to_client, to_server, server_hostname=name)
-    far = server.wrap_bio(to_server, to_client, server_side=True)
-    for side in (near, far, near):
+    client_side = client.wrap_bio(to_client, to_server, server_hostname=name)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client_side, server_side, client_side):
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return near.getpeercert(binary_form=True) or b""
+    return client_side.getpeercert(binary_form=True) or b""
 
 
 @pytest.mark.parametrize("name", ["registry.example.com", "10.0.0.1", "2001:db8::1"])
-def test_a_client_that_knows_the_registry_accepts_its_apis_by_any_of_their_names(
+def test_certificate_is_valid_only_for_its_names_and_registry(
     name: str,
 ) -> None:
     names = ["registry.example.com", "10.0.0.1", "2001:db8::1"]
     certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names))
 
-    assert shown(certificate.context(), name)
+    assert accepted_certificate(certificate.context(), name)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(certificate.context(), "example.com")
+        accepted_certificate(certificate.context(), "example.com")
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(certificate.context(), name, AUTHORITY_PEM)
+        accepted_certificate(certificate.context(), name, AUTHORITY_PEM)
 
 
-def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_change() -> None:
+def test_certificate_renews_at_half_lifetime_or_on_a_name_change() -> None:
     clock, names = Clock(), ["a"]
     certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
     first = certificate.shown()
@@ -75,33 +75,33 @@ def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_chan
     third = certificate.shown()
     assert third is not second
     assert certificate.problems() == []
-    clock.now_s -= 400 * DAY_S  # it was wrong, and is set right
+    clock.now_s -= 400 * DAY_S  # The clock was ahead, and is corrected.
     assert certificate.shown() is not third
 
 
-def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Path) -> None:
+def test_user_certificate_reloads_once_both_files_match(tmp_path: Path) -> None:
     clock = Clock()
     files = write_own(tmp_path, in_days(2))
     certificate = ServerCertificate(UsersFiles(*files), clock)
-    before = shown(certificate.context(), "localhost", AUTHORITY_PEM)
+    before = accepted_certificate(certificate.context(), "localhost", AUTHORITY_PEM)
     old_key = Path(files[1]).read_bytes()
 
     write_own(tmp_path, in_days(180))
     new_key = Path(files[1]).read_bytes()
     Path(files[1]).write_bytes(old_key)
     clock.now_s += 2
-    assert shown(certificate.context(), "localhost", AUTHORITY_PEM) == before
+    assert accepted_certificate(certificate.context(), "localhost", AUTHORITY_PEM) == before
     assert "does not match" in certificate.problems()[0].message
     Path(files[1]).write_bytes(new_key)
     clock.now_s += 2
-    assert shown(certificate.context(), "localhost", AUTHORITY_PEM) != before
+    assert accepted_certificate(certificate.context(), "localhost", AUTHORITY_PEM) != before
     assert certificate.problems() == []
 
 
 @pytest.mark.parametrize(
     ("days", "warning"), [(15.5, ""), (13.5, "expires in 13 days"), (-0.5, "has expired")]
 )
-def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
+def test_user_certificate_warns_14_days_before_expiry(
     tmp_path: Path, days: float, warning: str
 ) -> None:
     certificate = ServerCertificate(UsersFiles(*write_own(tmp_path, in_days(days))))
@@ -132,7 +132,7 @@ def test_invalid_certificate_or_key_is_rejected_at_startup(
         ServerCertificate(files)
 
 
-def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_is_finished() -> (
+def test_both_authorities_are_valid_during_a_rotation() -> (
     None
 ):
     keys, new = NodeKeys("", "a"), ClusterSecret(generate_cluster_secret())
@@ -142,12 +142,12 @@ def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_i
 
     keys.use(new)
     assert (
-        shown(certificate.context(), "a")
-        == shown(certificate.context(), "a", new.certificate.decode())
+        accepted_certificate(certificate.context(), "a")
+        == accepted_certificate(certificate.context(), "a", new.certificate.decode())
         != b""
     )
 
     keys.retire_previous()
-    assert shown(certificate.context(), "a", new.certificate.decode())
+    assert accepted_certificate(certificate.context(), "a", new.certificate.decode())
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(certificate.context(), "a")
+        accepted_certificate(certificate.context(), "a")

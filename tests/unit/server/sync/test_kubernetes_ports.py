@@ -63,7 +63,7 @@ def test_main_port_does_not_depend_on_order(ports: str, option: str, expected: i
             assert expected in entry.problem
 
 
-def test_pod_is_skipped_only_if_none_of_its_slices_has_the_main_port() -> None:
+def test_main_port_may_come_from_any_slice_of_a_pod() -> None:
     slices = [slice_of([port_of(text)]) for text in ("metrics:90", "http:80")]
 
     (entry,) = backend_with()._read("web", slices)

@@ -1,3 +1,5 @@
+"""Tests for parsing the URL of a sync backend."""
+
 from pathlib import Path
 
 import pytest
@@ -21,13 +23,13 @@ from waypost.errors import Invalid
         ("consul://h?ca=/dev/null", "PEM"),
     ],
 )
-def test_a_wrong_url_is_refused_with_a_remedy_and_without_its_secret(url: str, remedy: str) -> None:
+def test_invalid_url_error_has_a_remedy_and_no_secret(url: str, remedy: str) -> None:
     with pytest.raises(Invalid, match=remedy) as refusal:
         open_backend(parse_location(url))
     assert "hidden" not in str(refusal.value)
 
 
-def test_a_token_leaves_the_machine_in_clear_only_if_that_is_asked_for(tmp_path: Path) -> None:
+def test_plaintext_token_to_a_remote_host_requires_insecure(tmp_path: Path) -> None:
     (file := tmp_path / "token").write_text("secret\n")
     with pytest.raises(Invalid, match="in plaintext"):
         parse_location("consul://localhost,far", str(file))
@@ -35,6 +37,6 @@ def test_a_token_leaves_the_machine_in_clear_only_if_that_is_asked_for(tmp_path:
         assert parse_location(url, str(file)).token() == "secret"
 
 
-def test_a_registry_has_one_name_however_its_address_is_written() -> None:
+def test_equivalent_urls_give_the_same_name() -> None:
     urls = ("consul://", "consul://localhost/", "consul://127.0.0.2,127.0.0.1:8500?tls=true")
     assert {parse_location(url).name for url in urls} == {"consul-127.0.0.1:8500"}

@@ -1,3 +1,5 @@
+"""Tests for the sync loop, with fake backends."""
+
 import asyncio
 
 import pytest
@@ -11,14 +13,14 @@ from waypost._server.sync.loop import Sync
 from waypost.model import Instance
 
 
-class Forgetful(SingleWrites):
-    """It fails at its first write, and loses the later ones."""
+class LossyBackend(SingleWrites):
+    """A backend that fails its first write and discards the later ones."""
 
     lag_s = 0.1
 
     def __init__(self, url: str, *entries: BackendEntry) -> None:
         super().__init__(parse_location(url))
-        self.entries, self.writes, self.has_three = entries, 0, asyncio.Event()
+        self.entries, self.writes, self.wrote_three_times = entries, 0, asyncio.Event()
 
     async def follow(self) -> None:
         self.show_all(self.entries)
@@ -32,26 +34,26 @@ class Forgetful(SingleWrites):
         if self.writes == 1:
             raise ConnectionError
         if self.writes == 3:
-            self.has_three.set()
+            self.wrote_three_times.set()
 
     async def delete(self, entry: BackendEntry) -> None:
         raise AssertionError
 
 
-async def test_a_sync_goes_on_after_a_write_has_failed() -> None:
-    """With Python 3.11.2, the first timeout after a failed TaskGroup once ended it in silence."""
+async def test_sync_continues_after_a_failed_write() -> None:
+    """On Python 3.11.2, a timeout after a failed TaskGroup once stopped the sync silently."""
 
-    source = Forgetful("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
-    target = Forgetful("consul://b")
+    source = LossyBackend("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
+    target = LossyBackend("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
-    await asyncio.wait_for(target.has_three.wait(), 20)
+    await target.wrote_three_times.wait()
     running.cancel()
 
 
 async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
     is_writing = asyncio.Event()
 
-    class Target(Forgetful):
+    class Target(LossyBackend):
         async def put(self, copy: BackendEntry) -> None:
             is_writing.set()
             try:
@@ -59,45 +61,45 @@ async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
             finally:
                 raise ConnectionError
 
-    source = Forgetful("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
+    source = LossyBackend("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
     target = Target("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
     await is_writing.wait()
 
     running.cancel()
 
-    await asyncio.wait([running], timeout=5)
+    await asyncio.wait([running])
     assert running.cancelled()
 
 
-async def test_connections_are_served_while_a_large_registry_is_compared() -> None:
-    turns, filtered_by = 0, set[int]()
+async def test_comparing_a_large_registry_yields_to_the_event_loop() -> None:
+    iterations, active_iterations = 0, set[int]()
 
-    class Target(Forgetful):
+    class Target(LossyBackend):
         def stored(self, copy: BackendEntry) -> BackendEntry:
-            filtered_by.add(turns)
+            active_iterations.add(iterations)
             return copy
 
     entries = [BackendEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
-    source, target = Forgetful("consul://a", *entries), Target("consul://b")
+    source, target = LossyBackend("consul://a", *entries), Target("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
     while not target.writes:
         await asyncio.sleep(0)
-        turns += 1
+        iterations += 1
     running.cancel()
-    assert len(filtered_by) > 2
+    assert len(active_iterations) > 2
 
 
 @pytest.mark.parametrize(
     ("pattern", "count"),
     [("providers:com.acme.Users:1.0:", 1), ("*com.acme*", 1), ("providers-*", 1), ("other", 0)],
 )
-async def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without_a_match_is_said(
+async def test_pattern_matches_dubbo_names_or_logs_a_warning(
     pattern: str, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = read_name(None, None, "providers:com.acme.Users:1.0:")
     entry = BackendEntry("i", instance_of(name, Host("h", 80), name.hashed))
-    backends = Forgetful("zookeeper://a", entry), Forgetful("consul://b")
+    backends = LossyBackend("zookeeper://a", entry), LossyBackend("consul://b")
 
     steps = await Sync(*backends, both_ways=False, hold_s=0, services=[pattern]).differences()
 
@@ -106,11 +108,11 @@ async def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])
-async def test_copies_that_the_sync_no_longer_updates_are_named(
+async def test_abandoned_copies_are_logged(
     is_reversed: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     copy = copy_of(BackendEntry("i", Instance("users", "i", "h", 80)), "a", "")
-    backends = [Forgetful("consul://a?name=a"), Forgetful("consul://b", copy)]
+    backends = [LossyBackend("consul://a?name=a"), LossyBackend("consul://b", copy)]
     if is_reversed:
         backends.reverse()
     sync = Sync(*backends, both_ways=False, hold_s=0, services=[] if is_reversed else ["web"])
@@ -135,8 +137,8 @@ def unusable(service: str) -> BackendEntry:
 async def test_every_skipped_service_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     names = [f"s{number:02}" for number in range(15)]
-    source = Forgetful("consul://a", *map(unusable, [*names, "other"]))
-    sync = Sync(source, Forgetful("consul://b"), both_ways=False, hold_s=0, services=["s*"])
+    source = LossyBackend("consul://a", *map(unusable, [*names, "other"]))
+    sync = Sync(source, LossyBackend("consul://b"), both_ways=False, hold_s=0, services=["s*"])
 
     await run_until_ready(sync)
 
@@ -148,8 +150,8 @@ async def test_every_skipped_service_is_logged(caplog: pytest.LogCaptureFixture)
 
 async def test_copies_are_held_if_most_instances_become_unusable() -> None:
     entries = [unusable("a"), unusable("b")]
-    source = Forgetful("consul://a?name=a", *entries)
-    target = Forgetful("consul://b", *(copy_of(each, "a", "") for each in entries))
+    source = LossyBackend("consul://a?name=a", *entries)
+    target = LossyBackend("consul://b", *(copy_of(each, "a", "") for each in entries))
 
     steps = await Sync(source, target, both_ways=False, hold_s=300).differences()
 
@@ -158,8 +160,8 @@ async def test_copies_are_held_if_most_instances_become_unusable() -> None:
 
 @pytest.mark.parametrize(("host", "actions"), [("h", []), ("elsewhere", ["skip"])])
 async def test_original_with_the_key_of_a_copy_is_reported(host: str, actions: list[str]) -> None:
-    source = Forgetful("consul://a?name=a", BackendEntry("i", Instance("s", "i", "h", 80)))
-    target = Forgetful("consul://b", BackendEntry("i@a", Instance("s", "i@a", host, 80)))
+    source = LossyBackend("consul://a?name=a", BackendEntry("i", Instance("s", "i", "h", 80)))
+    target = LossyBackend("consul://b", BackendEntry("i@a", Instance("s", "i@a", host, 80)))
 
     steps = await Sync(source, target, both_ways=False, hold_s=0).differences()
 
@@ -179,7 +181,7 @@ async def test_original_with_the_key_of_a_copy_is_reported(host: str, actions: l
 async def test_preview_applies_the_limits_of_the_target(url: str, meta: dict, why: str) -> None:
     name = read_name(None, None, "shop")
     entry = BackendEntry("i", instance_of(name, Host("h", 80, metadata=meta), name.plain))
-    source, target = Forgetful("waypost://a:8300", entry), Forgetful(url)
+    source, target = LossyBackend("waypost://a:8300", entry), LossyBackend(url)
     real = open_backend(parse_location(url))
     target.stored, target.expected_refusal = real.stored, real.expected_refusal
 

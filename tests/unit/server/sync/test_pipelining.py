@@ -1,3 +1,5 @@
+"""Tests for pipelined HTTP requests."""
+
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -26,11 +28,11 @@ async def send_request(
             self.end_headers()
             self.wfile.write(self.path.encode())
 
-    found: list[tuple[int, int, str]] = []
+    responses: list[tuple[int, int, str]] = []
 
     def take(number: int, response: PipelinedResponse) -> None:
         assert response.headers[b"x-token"] == b"t"
-        found.append((number, response.status, response.body.decode()))
+        responses.append((number, response.status, response.body.decode()))
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
@@ -40,22 +42,22 @@ async def send_request(
             await get_each(base, tls, {"Token": "t"}, paths, take)
         finally:
             server.shutdown()
-    return found
+    return responses
 
 
 @pytest.mark.parametrize("responses_per_connection", [1, 7, 100])
-async def test_each_path_gets_its_own_answer_however_soon_connections_are_closed(
+async def test_responses_match_paths_when_connections_close_early(
     responses_per_connection: int,
 ) -> None:
     paths = [f"s{number}" for number in range(120)]
 
-    found = await send_request(["unknown", *paths], responses_per_connection)
+    responses = await send_request(["unknown", *paths], responses_per_connection)
 
-    assert found == [(0, 404, "/root/unknown")] + [
+    assert responses == [(0, 404, "/root/unknown")] + [
         (number, 200, f"/root/{path}") for number, path in enumerate(paths, 1)
     ]
 
 
-async def test_a_server_that_answers_nothing_is_unavailable() -> None:
+async def test_server_that_never_responds_is_unavailable() -> None:
     with pytest.raises(Unavailable):
         await send_request(["s"], 0)

@@ -4,7 +4,7 @@ from tests.unit.server.api.mounted import mounted
 from waypost._server.sync.backends.consul import _decode_row, _decode_rows, _entry_of
 
 
-async def test_consul_backend_reads_the_own_weights() -> None:
+async def test_consul_backend_ignores_split_weights() -> None:
     async with mounted() as server:
         await server.register("web", "a", version="1", weight=7)
         await server.register("web", "b", version="2", weight=3)

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
 import pytest
+from tests.support.waiting import wait_until
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,20 +23,20 @@ FORMS = (
     "::{0}",
     "64:ff9b::{0}",
     "64:ff9b:1::{0}",
-    "2001:db8:64::{0}",  # NAT64 with a prefix of the network's own
+    "2001:db8:64::{0}",  # NAT64 with a network-specific prefix.
     "2002:{1:x}:{2:x}::1",
 )
-"""How an IPv4 address can be written, also within an IPv6 address that leads to it."""
+"""The notations of an IPv4 address, including the IPv6 addresses that are routed to it."""
 
 
 async def reached(dialer: Dialer, host: str, registered_from: str = "") -> str:
-    """The address to which the dialer would connect first; empty if to none."""
+    """Return the address that the dialer connects to first, or "" if it refuses."""
 
-    async def talk(address: str) -> str:
+    async def connect(address: str) -> str:
         return address
 
     try:
-        return await dialer.dial(host, registered_from, talk)
+        return await dialer.dial(host, registered_from, connect)
     except NotDialled:
         return ""
 
@@ -53,7 +54,7 @@ async def reaches(
 
 @pytest.mark.parametrize("own_host", ["", "10.0.0.1"])
 @pytest.mark.parametrize("allow", [None, EVERYWHERE])
-async def test_no_option_leads_to_metadata_services_or_link_local_addresses(
+async def test_metadata_and_link_local_addresses_are_always_blocked(
     allow: Collection[str] | None, own_host: str
 ) -> None:
     for address in ("169.254.169.254", "100.100.100.200", "168.63.129.16", "169.254.170.2"):
@@ -66,23 +67,23 @@ async def test_no_option_leads_to_metadata_services_or_link_local_addresses(
 
 
 @given(st.integers(1 << 24, (224 << 24) - 1).map(IPv4Address), st.sampled_from(FORMS[:5]))
-def test_an_ipv4_address_is_judged_alike_in_every_form(address: IPv4Address, form: str) -> None:
+def test_ipv4_address_gets_the_same_verdict_in_every_notation(address: IPv4Address, form: str) -> None:
     allowed = AllowedAddresses()
     number = int(address)
 
     written = form.format(address, number >> 16, number & 0xFFFF)
 
-    if form != "::{0}":  # which leads nowhere today
+    if form != "::{0}":  # This deprecated form is not routed.
         assert allowed.judge(written) == allowed.judge(str(address))
 
 
-async def test_a_registry_on_loopback_alone_connects_to_all_others() -> None:
+async def test_loopback_registry_may_connect_anywhere() -> None:
     for host in ("10.0.0.1", "127.0.0.1", "::1", "2001:db8::1", "::ffff:10.0.0.1", "1.1.1.1"):
         assert await reaches(host)
         assert await reaches(host, "127.0.0.1")
 
 
-async def test_check_allow_limits_a_registry_on_loopback_to_its_networks() -> None:
+async def test_check_allow_restricts_a_loopback_registry() -> None:
     allow = ["10.0.0.0/8", "::1"]
 
     assert await reaches("10.9.8.7", allow=allow)
@@ -93,7 +94,7 @@ async def test_check_allow_limits_a_registry_on_loopback_to_its_networks() -> No
         AllowedAddresses(["10.0.0.0/33"])
 
 
-async def test_any_other_registry_connects_only_to_where_a_registration_came_from() -> None:
+async def test_public_registry_connects_only_to_the_registrant() -> None:
     for registrant in ("10.0.0.7", "::ffff:10.0.0.7"):
         assert await reaches("10.0.0.7", registrant, own_host="10.0.0.1")
         assert await reaches("::ffff:10.0.0.7", registrant, own_host="10.0.0.1")
@@ -104,24 +105,24 @@ async def test_any_other_registry_connects_only_to_where_a_registration_came_fro
     assert await reaches("10.0.0.7", "10.0.0.7", allow=["10.1.0.0/16"], own_host="10.0.0.1")
 
 
-async def test_with_none_allowed_no_node_connects_anywhere() -> None:
+async def test_empty_allow_list_blocks_every_address() -> None:
     for own_host in ("", "10.0.0.1"):
         assert not await reaches("10.0.0.7", "10.0.0.7", allow=[], own_host=own_host)
         assert not await reaches("127.0.0.1", "127.0.0.1", allow=[], own_host=own_host)
 
 
-async def test_a_program_on_the_machine_of_a_node_reaches_loopback_of_that_node_alone() -> None:
-    here = AllowedAddresses(own_host="10.0.0.1")
-    registrant = here.registered_from("127.0.0.1")
+async def test_local_registrant_reaches_loopback_only_on_its_own_node() -> None:
+    allowed = AllowedAddresses(own_host="10.0.0.1")
+    registrant = allowed.registered_from("127.0.0.1")
 
-    assert here.registered_from("10.0.0.7") == "10.0.0.7"
+    assert allowed.registered_from("10.0.0.7") == "10.0.0.7"
     assert await reaches("127.0.0.1", registrant, own_host="10.0.0.1")
     assert await reaches("10.0.0.1", registrant, own_host="10.0.0.1")
     assert await reaches("10.0.0.1", registrant, own_host="10.0.0.2")
     assert not await reaches("127.0.0.1", registrant, own_host="10.0.0.2")
 
 
-async def test_a_program_on_the_machine_of_a_node_reaches_all_addresses_of_that_machine() -> None:
+async def test_local_registrant_reaches_all_addresses_of_its_machine() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             sock.connect(("198.51.100.1", 9))
@@ -129,14 +130,13 @@ async def test_a_program_on_the_machine_of_a_node_reaches_all_addresses_of_that_
             pytest.skip("this machine has no network")
         other = sock.getsockname()[0]
 
-    assert await reaches(other, "localhost", own_host="localhost"), (
-        "as Debian names a machine for itself"
-    )
+    # Debian resolves a machine's own name to a loopback address.
+    assert await reaches(other, "localhost", own_host="localhost")
     assert not await reaches(other, "10.0.0.7", own_host="localhost")
     assert not await reaches("198.51.100.1", "localhost", own_host="localhost")
 
 
-async def test_a_name_that_changes_its_address_gains_nothing(
+async def test_name_is_resolved_once_to_prevent_dns_rebinding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     responses = ["10.0.0.7", "10.0.0.8", "127.0.0.1"]
@@ -153,49 +153,42 @@ async def test_a_name_that_changes_its_address_gains_nothing(
     assert requests == ["rebinding.example"]
 
 
-async def test_many_checks_at_one_address_cannot_flood_it() -> None:
-    async def main() -> tuple[int, list[str], str]:
-        dialer, opened = Dialer(), 0
+async def test_connections_per_address_are_limited() -> None:
+    dialer, opened = Dialer(), 0
 
-        async def talk(address: str) -> str:
-            nonlocal opened
-            opened += 1
-            return "done"
+    async def connect(address: str) -> None:
+        nonlocal opened
+        opened += 1
 
-        busy = list[str]()
-        for _ in range(1_000):
-            try:
-                await dialer.dial("10.0.0.7", "", talk)
-            except NotDialled as error:
-                busy += [str(error)] if error.is_busy else []
-        assert not await reached(dialer, "::ffff:10.0.0.7")
-        return opened, busy, await reached(dialer, "10.0.0.8")
-
-    opened, busy, other = await main()
+    busy = list[str]()
+    for _ in range(1_000):
+        try:
+            await dialer.dial("10.0.0.7", "", connect)
+        except NotDialled as error:
+            busy += [str(error)] if error.is_busy else []
     assert opened == CONNECTIONS_PER_ADDRESS_MAX
     assert len(busy) == 1_000 - opened
     assert "longer intervals" in busy[0]
-    assert other == "10.0.0.8"
+    assert not await reached(dialer, "::ffff:10.0.0.7")
+    assert await reached(dialer, "10.0.0.8") == "10.0.0.8"
 
 
-async def test_an_address_can_be_reached_again_once_its_connections_are_over() -> None:
+async def test_limit_is_released_after_connections_end() -> None:
     dialer, ends = Dialer(), asyncio.Event()
 
-    async def talk(address: str) -> bool:
+    async def connect(address: str) -> bool:
         return await ends.wait()
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(CONNECTIONS_PER_ADDRESS_MAX):
-            tasks.create_task(dialer.dial("10.0.0.7", "", talk))
+            tasks.create_task(dialer.dial("10.0.0.7", "", connect))
         await asyncio.sleep(0)
         assert not await reached(dialer, "10.0.0.7")
         ends.set()
-    async with asyncio.timeout(30):
-        while not await reached(dialer, "10.0.0.7"):
-            await asyncio.sleep(0.05)
+    await wait_until(lambda: reached(dialer, "10.0.0.7"), "the address is allowed again")
 
 
-async def test_ipv6_addresses_that_end_like_no_metadata_service_are_reached() -> None:
+async def test_ordinary_ipv6_addresses_are_allowed() -> None:
     for host in ("2001:db8::1", "fd12:3456::7f00:1", "2600:1f18::a9fe:1"):
         assert IPv6Address(host)
         assert await reaches(host)

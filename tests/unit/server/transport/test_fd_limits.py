@@ -17,7 +17,7 @@ def low_limit() -> Iterator[int]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_registry_may_open_as_many_files_as_the_system_lets_it_ask_for(low_limit: int) -> None:
+def test_soft_limit_is_raised_to_the_hard_limit(low_limit: int) -> None:
     raise_files_max()
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -25,13 +25,13 @@ def test_a_registry_may_open_as_many_files_as_the_system_lets_it_ask_for(low_lim
     assert soft == Files().max == (UNLIMITED if hard < 0 else min(hard, UNLIMITED))
 
 
-def test_a_client_is_refused_before_the_last_file_is_gone_and_the_log_says_so_once(
+def test_clients_near_the_limit_are_rejected_with_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     files = Files()
     assert files.admit("native")
 
-    files.max = 8  # this process has that many open
+    files.max = 8  # This process has more open files.
 
     with caplog.at_level(logging.WARNING, "waypost"):
         assert [files.admit(protocol) for protocol in ("native", "dns", "native")] == [False] * 3

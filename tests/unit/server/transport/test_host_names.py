@@ -27,18 +27,18 @@ from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, Boots
 
 
 class NameServer:
-    """Stands in for libc's resolver: names that begin with ``slow`` are answered by ``go_on``."""
+    """A fake for libc's resolver. Names that start with "slow" block until ``unblock`` is set."""
 
     def __init__(self) -> None:
         self.requests: list[str] = []
-        self.go_on = threading.Event()
+        self.unblock = threading.Event()
         self.error = 0
         self.address = "127.0.0.1"
 
     def getaddrinfo(self, host: str, port: object, **_: object) -> list[Any]:
         self.requests.append(host)
         if host.startswith("slow"):
-            self.go_on.wait()
+            self.unblock.wait()
         if host.endswith("missing"):
             raise socket.gaierror(-2, "Name or service not known")
         if self.error:
@@ -51,56 +51,52 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
     server = NameServer()
     monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
     yield server
-    server.go_on.set()
+    server.unblock.set()
 
 
-async def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(
+async def test_hanging_lookups_time_out_without_blocking_probes(
     names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.05)
 
-    async def main() -> str:
-        hosts = [f"slow-{number}" for number in range(2 * THREADS_MAX)]
-        probes, reachability = Probes(Dialer()), Reachability(Dialer())
-        checks = [Check("c", kind="tcp", target=f"{host}:1", timeout_ms=100) for host in hosts]
-        async with asyncio.TaskGroup() as tasks:
-            for each in checks:
-                tasks.create_task(probes.probe(each))
-            response = tasks.create_task(reachability.test("slow", 1, ""))
-        return response.result().why
+    hosts = [f"slow-{number}" for number in range(2 * THREADS_MAX)]
+    probes, reachability = Probes(Dialer()), Reachability(Dialer())
+    checks = [Check("c", kind="tcp", target=f"{host}:1", timeout_ms=100) for host in hosts]
+    async with asyncio.TaskGroup() as tasks:
+        for check in checks:
+            tasks.create_task(probes.probe(check))
+        response = tasks.create_task(reachability.test("slow", 1, ""))
 
-    assert "the name lookup timed out" in await main()
-    assert not names.go_on.is_set()
+    assert "the name lookup timed out" in response.result().why
+    assert not names.unblock.is_set()
 
 
-async def test_a_name_is_looked_up_once_for_everybody_who_waits_for_it(names: NameServer) -> None:
-    there = HostNames(ttl_s=600)
+async def test_concurrent_lookups_of_a_name_are_merged(names: NameServer) -> None:
+    resolver = HostNames(ttl_s=600)
     for host in ("localhost", "missing"):
-        found = await asyncio.gather(
-            *(there.resolve(host) for _ in range(50)), return_exceptions=True
+        results = await asyncio.gather(
+            *(resolver.resolve(host) for _ in range(50)), return_exceptions=True
         )
-        again = await asyncio.gather(there.resolve(host), return_exceptions=True)
-        assert {str(each) for each in found} == {str(again[0])}
-    assert await there.resolve("localhost") == ("127.0.0.1",)
-    assert await there.resolve("::1") == ("::1",)
+        again = await asyncio.gather(resolver.resolve(host), return_exceptions=True)
+        assert {str(each) for each in results} == {str(again[0])}
+    assert await resolver.resolve("localhost") == ("127.0.0.1",)
+    assert await resolver.resolve("::1") == ("::1",)
     assert names.requests == ["localhost", "missing"]
 
 
-async def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: NameServer) -> None:
-    async def main() -> Sequence[str]:
-        there = HostNames()
-        slow = [asyncio.create_task(there.resolve(f"slow-{n}")) for n in range(THREADS_MAX)]
-        given_up = asyncio.create_task(there.resolve("given-up"))
-        await asyncio.sleep(0)
-        wanted = asyncio.create_task(there.resolve("wanted"))
-        await asyncio.sleep(0)
-        given_up.cancel()
-        names.go_on.set()
-        await asyncio.wait([*slow, given_up])
-        return await wanted
+async def test_cancelled_lookup_is_skipped(names: NameServer) -> None:
+    resolver = HostNames()
+    slow = [asyncio.create_task(resolver.resolve(f"slow-{n}")) for n in range(THREADS_MAX)]
+    cancelled = asyncio.create_task(resolver.resolve("cancelled"))
+    await asyncio.sleep(0)
+    wanted = asyncio.create_task(resolver.resolve("wanted"))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    names.unblock.set()
+    await asyncio.wait([*slow, cancelled])
 
-    assert await main() == ("127.0.0.1",)
-    assert "given-up" not in names.requests
+    assert await wanted == ("127.0.0.1",)
+    assert "cancelled" not in names.requests
     assert len(names.requests) == THREADS_MAX + 1
 
 
@@ -109,12 +105,12 @@ async def test_first_lookup_goes_before_refreshes(
 ) -> None:
     monkeypatch.setattr(host_names, "THREADS_MAX", 1)
     monkeypatch.setattr(host_names, "REFRESH_WAIT_S", 600)
-    there = HostNames()
-    await there.resolve("known")
-    lookups = asyncio.gather(*map(there.resolve, ("slow", "known", "new")))
+    resolver = HostNames()
+    await resolver.resolve("known")
+    lookups = asyncio.gather(*map(resolver.resolve, ("slow", "known", "new")))
     await asyncio.sleep(0)
 
-    names.go_on.set()
+    names.unblock.set()
     await lookups
 
     assert names.requests == ["known", "slow", "new", "known"]
@@ -136,24 +132,24 @@ async def test_probe_is_not_failed_by_the_lookups_of_other_names(
     assert [each.is_busy for each in results] == [False, True, True]
 
 
-async def test_changed_address_is_used_at_once(
+async def test_changed_address_is_used_immediately(
     names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host_names, "REFRESH_WAIT_S", 600)
-    there = HostNames()
-    await there.resolve("node")
+    resolver = HostNames()
+    await resolver.resolve("node")
     names.address = "127.0.0.2"
 
-    assert await there.resolve("node") == ("127.0.0.2",)
+    assert await resolver.resolve("node") == ("127.0.0.2",)
 
 
 async def test_last_known_address_is_used_while_a_lookup_hangs(names: NameServer) -> None:
-    there = HostNames()
-    names.go_on.set()
-    await there.resolve("slow")
-    names.go_on.clear()
+    resolver = HostNames()
+    names.unblock.set()
+    await resolver.resolve("slow")
+    names.unblock.clear()
 
-    assert [await there.resolve("slow") for _ in range(2)] == [("127.0.0.1",)] * 2
+    assert [await resolver.resolve("slow") for _ in range(2)] == [("127.0.0.1",)] * 2
     assert names.requests == ["slow"] * 2
 
 
@@ -162,13 +158,13 @@ async def test_last_known_address_survives_a_failed_lookup(
     names: NameServer, monkeypatch: pytest.MonkeyPatch, forgets_deleted: bool
 ) -> None:
     monkeypatch.setattr(host_names, "REFRESH_WAIT_S", 600)
-    there = HostNames(forgets_deleted=forgets_deleted)
-    await there.resolve("node")
+    resolver = HostNames(forgets_deleted=forgets_deleted)
+    await resolver.resolve("node")
     names.error = socket.EAI_AGAIN
-    assert await there.resolve("node") == ("127.0.0.1",)
+    assert await resolver.resolve("node") == ("127.0.0.1",)
 
     names.error = socket.EAI_NONAME
-    (result,) = await asyncio.gather(there.resolve("node"), return_exceptions=True)
+    (result,) = await asyncio.gather(resolver.resolve("node"), return_exceptions=True)
 
     assert isinstance(result, socket.gaierror) == forgets_deleted
 
@@ -183,16 +179,17 @@ async def test_slow_lookup_does_not_count_toward_connect_timeouts(
     try:
         port = split_host_port(server.native_address)[1]
         check = Check("c", kind="tcp", target=f"slow-check:{port}", timeout_ms=1000)
-        question = encode_frame(
+        request = encode_frame(
             BOOTSTRAP, 1, encode(BootstrapRequest(PEER_VERSION, 7, "new", "127.0.0.1:1", []))
         )
-        asyncio.get_running_loop().call_later(1.3, names.go_on.set)
+        # The lookups must take longer than the timeouts of 1 s.
+        asyncio.get_running_loop().call_later(1.3, names.unblock.set)
 
         connection, probed, tested, (response, _) = await asyncio.gather(
             open_connection(Address("slow-client", port), 1.0, ClientOrigin()),
             Probes(Dialer()).probe(check),
             Reachability(Dialer()).test("slow-provider", port, "127.0.0.1"),
-            bootstrap.send_request(f"slow-seed:{port}", question, NodeKeys("", "new")),
+            bootstrap.send_request(f"slow-seed:{port}", request, NodeKeys("", "new")),
         )
         connection.abort("test finished")
     finally:

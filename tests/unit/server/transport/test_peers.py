@@ -1,3 +1,5 @@
+"""Tests for the connections between cluster members, over loopback."""
+
 import asyncio
 import contextlib
 import random
@@ -7,6 +9,7 @@ from typing import cast
 
 import msgspec
 import pytest
+from tests.support.waiting import wait_until
 
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -21,8 +24,8 @@ from waypost._server.transport.peer_frames import (
 from waypost._server.transport.peers import UNFINISHED_BYTES_MAX, UNSENT_BYTES_MAX, Peers
 
 
-class Side:
-    """One node's peers, behind a port that hands over who dials it."""
+class PeerHarness:
+    """One node's ``Peers`` with a listening port. It records the events on its connections."""
 
     def __init__(
         self,
@@ -35,12 +38,12 @@ class Side:
     ) -> None:
         self.nid = nid
         self.received: list[tuple[int, bytes]] = []
-        self.came: list[int] = []
+        self.connected: list[int] = []
         self.left: list[int] = []
         self.unreachable: list[int] = []
         self.gone: list[int] = []
+        self.hellos: list[PeerHello] = []
         self.discarding = discarding
-        self._changed = asyncio.Event()
         self._hello = PeerHello(PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "")
         self.peers: Peers
         self.server: asyncio.Server
@@ -67,41 +70,34 @@ class Side:
         await self.peers.close()
         await self.server.wait_closed()
 
-    async def until(self, what: "Callable[[], bool]") -> None:
-        async with asyncio.timeout(10):
-            while not what():
-                self._changed.clear()
-                await self._changed.wait()
 
-    # Peering
+    async def wait_for_link(self, nid: int) -> None:
+        await wait_until(lambda: self.connected == [nid], f"{self.nid} is connected to {nid}")
+
+    # PeerListener
 
     def validate_peer(self, nid: int, key: bytes) -> None:
         pass
 
     def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
         self.received += [(src, body) for kind, _, body in frames if kind == MEMBER]
-        self._changed.set()
 
     def peer_came(self, src: int) -> None:
-        self.came.append(src)
-        self._changed.set()
+        self.connected.append(src)
 
     def peer_left(self, src: int) -> None:
         self.left.append(src)
-        self._changed.set()
 
     def peer_gone(self, src: int) -> None:
         self.gone.append(src)
-        self._changed.set()
 
     def peer_out_of_reach(self, src: int) -> None:
         self.unreachable.append(src)
-        self._changed.set()
 
 
 class Listener(asyncio.Protocol):
-    def __init__(self, side: Side) -> None:
-        self._side = side
+    def __init__(self, harness: PeerHarness) -> None:
+        self._harness = harness
         self._reader = FrameReader(1 << 20)
         self._transport: asyncio.Transport
 
@@ -111,38 +107,40 @@ class Listener(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         for kind, _, body in self._reader.feed(data):
             assert kind == PEER_HELLO
-            self._side.peers.accept(self._transport, body)
-        if self._side.discarding:
+            self._harness.hellos.append(peer_frames.decode_peer_hello(body))
+            self._harness.peers.accept(self._transport, body)
+        if self._harness.discarding:
             self._transport.pause_reading()
 
 
-async def test_messages_arrive_in_order_both_ways_after_one_side_dials() -> None:
-    one, two = await Side(1).start(), await Side(2).start()
+async def test_one_dial_gives_ordered_delivery_in_both_directions() -> None:
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     one.peers.want({2: two.address})
-    await one.until(lambda: one.came == [2])
-    await two.until(lambda: two.came == [1])  # it dialled back: the hello told the address
+    await one.wait_for_link(2)
+    await two.wait_for_link(1)  # The hello included the address, so node 2 connects back.
 
     for number in range(100):
         assert one.peers.send(2, MEMBER, b"%d" % number)
     assert two.peers.send(1, MEMBER, b"back")
 
-    await two.until(lambda: len(two.received) == 100)
-    await one.until(lambda: len(one.received) == 1)
+    await wait_until(lambda: len(two.received) == 100, "the messages have arrived")
+    await wait_until(lambda: len(one.received) == 1, "the messages have arrived")
     assert two.received == [(1, b"%d" % number) for number in range(100)]
     assert one.received == [(2, b"back")]
     await one.stop()
     await two.stop()
 
 
-async def test_a_peer_of_another_cluster_is_told_so_and_not_listened_to() -> None:
-    one, other = await Side(1).start(), await Side(2, cluster="c2").start()
+async def test_peer_of_another_cluster_is_rejected() -> None:
+    one, other = await PeerHarness(1).start(), await PeerHarness(2, cluster="c2").start()
 
     fault = await _dial_as(one, _hello(2, cluster="c2"))
 
     assert "c2" in fault.message
     assert "c1" in fault.message
     other.peers.want({1: one.address})
-    assert one.came == []
+    await wait_until(lambda: len(one.hellos) >= 3, "the other cluster's node has retried")
+    assert one.connected == []
     await one.stop()
     await other.stop()
 
@@ -150,7 +148,7 @@ async def test_a_peer_of_another_cluster_is_told_so_and_not_listened_to() -> Non
 async def test_peers_that_keep_retrying_are_logged_once_each(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    one = await Side(1).start()
+    one = await PeerHarness(1).start()
 
     for nid in (2, 3, 2, 3):
         await _dial_as(one, _hello(nid, cluster="c2"))
@@ -159,8 +157,8 @@ async def test_peers_that_keep_retrying_are_logged_once_each(
     await one.stop()
 
 
-async def test_a_peer_of_another_lineage_is_refused() -> None:
-    one = await Side(1).start()
+async def test_peer_of_another_lineage_is_rejected() -> None:
+    one = await PeerHarness(1).start()
 
     fault = await _dial_as(one, _hello(2, lineage=8))
 
@@ -169,29 +167,31 @@ async def test_a_peer_of_another_lineage_is_refused() -> None:
 
 
 async def test_dial_for_the_wrong_node_keeps_the_existing_connection() -> None:
-    one, two = await Side(1).start(), await Side(2).start()
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     two.peers.want({1: one.address})
-    await one.until(lambda: one.came == [2])
-    await two.until(lambda: two.came == [1])
+    await one.wait_for_link(2)
+    await two.wait_for_link(1)
 
-    two.peers.want({1: one.address, 9: one.address})  # 9 was there before, as two knows
+    two.peers.want({1: one.address, 9: one.address})  # Node 9 used to have this address.
     fault = await _dial_as(one, msgspec.structs.replace(_hello(2), wants=9))
+    await wait_until(
+        lambda: sum(hello.wants == 9 for hello in one.hellos) >= 3, "node 2 has retried node 9"
+    )
     for number in range(50):
         assert two.peers.send(1, MEMBER, b"%d" % number)
-        await asyncio.sleep(0.01)
 
     assert fault.field == "wants"
-    await one.until(lambda: len(one.received) == 50)
+    await wait_until(lambda: len(one.received) == 50, "the messages have arrived")
     assert one.left == []
-    assert two.came == [1]
+    assert two.connected == [1]
     await one.stop()
     await two.stop()
 
 
-async def test_a_second_process_with_a_node_id_that_is_in_use_is_refused() -> None:
-    one, two = await Side(1).start(), await Side(2).start()
+async def test_second_process_with_the_same_node_id_is_rejected() -> None:
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     two.peers.want({1: one.address})
-    await two.until(lambda: two.came == [1])
+    await two.wait_for_link(1)
 
     fault = await _dial_as(one, _hello(2, nonce=99))
 
@@ -201,34 +201,35 @@ async def test_a_second_process_with_a_node_id_that_is_in_use_is_refused() -> No
     await two.stop()
 
 
-async def test_a_link_comes_back_by_itself_when_its_peer_does() -> None:
-    one, two = await Side(1).start(), await Side(2).start()
+async def test_link_reconnects_when_the_peer_restarts() -> None:
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     one.peers.want({2: two.address})
-    await one.until(lambda: one.came == [2])
-    await two.until(lambda: two.came == [1])
+    await one.wait_for_link(2)
+    await two.wait_for_link(1)
     port = two.port
 
     await two.stop()
-    await one.until(lambda: one.left == [2] and one.unreachable == [2])
-    await one.until(lambda: one.gone == [2])
-    assert not one.peers.send(2, MEMBER, b"nobody there")
-    again = await Side(2, nonce=5).start(port)
-    await one.until(lambda: one.came == [2, 2])
-    assert one.peers.send(2, MEMBER, b"there")
-    await again.until(lambda: again.received == [(1, b"there")])
+    await wait_until(lambda: one.left == [2] and one.unreachable == [2], "the connection is lost")
+    await wait_until(lambda: one.gone == [2], "the peer is reported as ended")
+    assert not one.peers.send(2, MEMBER, b"lost")
+    again = await PeerHarness(2, nonce=5).start(port)
+    await wait_until(lambda: one.connected == [2, 2], "the link is restored")
+    assert one.peers.send(2, MEMBER, b"delivered")
+    await wait_until(lambda: again.received == [(1, b"delivered")], "the messages have arrived")
     await one.stop()
     await again.stop()
 
 
-async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
-    one, two = await Side(1).start(), await Side(2).start()
+async def test_peer_that_still_listens_is_not_reported_as_ended() -> None:
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     one.peers.want({2: two.address})
-    await one.until(lambda: one.came == [2])
+    await one.wait_for_link(2)
 
     await two.peers.close()
     two.discarding = True
-    await one.until(lambda: one.unreachable == [2])
-    await asyncio.sleep(0.1)  # nothing must happen
+    await wait_until(lambda: one.unreachable == [2], "the connection is lost")
+    attempts = len(two.hellos)
+    await wait_until(lambda: len(two.hellos) >= attempts + 2, "node 1 has tried to reconnect")
 
     assert one.gone == []
     await one.stop()
@@ -236,46 +237,47 @@ async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
 
 
 async def test_messages_to_a_stalled_peer_are_dropped_beyond_a_limit() -> None:
-    one, two = await Side(1).start(), await Side(2, discarding=True).start()
+    one, two = await PeerHarness(1).start(), await PeerHarness(2, discarding=True).start()
     one.peers.want({2: two.address})
-    await one.until(lambda: one.came == [2])
+    await one.wait_for_link(2)
 
-    taken = 0
-    while taken < 64 and one.peers.send(2, MEMBER, bytes(1 << 20)):
-        taken += 1
+    accepted = 0
+    while accepted < 64 and one.peers.send(2, MEMBER, bytes(1 << 20)):
+        accepted += 1
         await asyncio.sleep(0)
 
-    assert taken < 64
-    assert taken >= UNSENT_BYTES_MAX >> 20
+    assert accepted < 64
+    assert accepted >= UNSENT_BYTES_MAX >> 20
     assert one.peers.send(2, MEMBER, b"a heartbeat")
     await one.stop()
     await two.stop()
 
 
-async def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_frames() -> None:
+async def test_unfinished_frames_of_unexpected_peers_are_limited() -> None:
     head = encode_frame(MEMBER, 0, bytes(PEER_BYTES_MAX - 5))[:9]
-    some = bytes(UNFINISHED_BYTES_MAX // 4)
+    partial_body = bytes(UNFINISHED_BYTES_MAX // 4)
 
-    one, two = await Side(1).start(), await Side(2).start()
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
     one.peers.want({2: two.address})
-    await one.until(lambda: one.came == [2])
-    await two.until(lambda: two.came == [1])
+    await one.wait_for_link(2)
+    await two.wait_for_link(1)
     unauthenticated_clients: list[asyncio.StreamWriter] = []
     for nid in range(10, 16):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
         writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(_hello(nid))))
-        await reader.read(1)  # it is welcome
+        await reader.read(1)  # The handshake is accepted.
         unauthenticated_clients.append(writer)
 
     assert two.peers.send(1, MEMBER, bytes(UNFINISHED_BYTES_MAX))
     for writer in unauthenticated_clients:
         with contextlib.suppress(ConnectionError):
-            writer.writelines([head, some])
+            writer.writelines([head, partial_body])
             await writer.drain()
-    await one.until(
+    await wait_until(
         lambda: (
             bool(one.left and one.received) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
-        )
+        ),
+        "an unexpected peer is disconnected and the member's frame has arrived",
     )
 
     assert 2 not in one.left
@@ -290,8 +292,8 @@ def _hello(nid: int, *, cluster: str = "c1", lineage: int = 7, nonce: int = 1) -
     return PeerHello(PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "")
 
 
-async def _dial_as(side: Side, hello: PeerHello) -> wire.Fault:
-    reader, writer = await asyncio.open_connection("127.0.0.1", side.port)
+async def _dial_as(harness: PeerHarness, hello: PeerHello) -> wire.Fault:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
     frames = FrameReader(1 << 20)
     while not (response := frames.feed(await reader.read(65_536))):

@@ -1,3 +1,5 @@
+"""Tests for the native port, which holds connections until the node is ready for them."""
+
 import asyncio
 import socket
 import sys
@@ -5,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
+from tests.support.waiting import wait_until
 
 from waypost._server.transport.port import WAITING_BYTES_MAX, NativePort
 
@@ -15,37 +18,37 @@ class Echo(asyncio.Protocol):
         self.transport = transport
 
     def data_received(self, data: bytes) -> None:
-        self.transport.write(b"heard " + data)
+        self.transport.write(b"echo: " + data)
 
 
 @asynccontextmanager
-async def scenario() -> AsyncIterator[
+async def connected_port() -> AsyncIterator[
     tuple[NativePort, asyncio.StreamReader, asyncio.StreamWriter]
 ]:
     port = NativePort("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*await port.open())
     try:
-        async with asyncio.timeout(10):
-            yield port, reader, writer
+        yield port, reader, writer
     finally:
         writer.transport.abort()
         port.close()
 
 
-async def test_early_connection_is_served_once_a_handler_is_installed() -> None:
-    async with scenario() as (port, reader, writer):
+async def test_early_connection_is_served_once_a_handler_is_set() -> None:
+    async with connected_port() as (port, reader, writer):
         writer.write(b"before")
         await writer.drain()
-        while not any(waiting._received for waiting in port._waiting):
-            await asyncio.sleep(0.001)
+        await wait_until(
+            lambda: any(waiting._received for waiting in port._waiting), "the data has arrived"
+        )
         port.enter(Echo)
-        assert await reader.readexactly(12) == b"heard before"
+        assert await reader.readexactly(12) == b"echo: before"
         writer.write(b"after")
-        assert await reader.readexactly(11) == b"heard after"
+        assert await reader.readexactly(11) == b"echo: after"
 
 
 async def test_early_connection_that_sends_too_much_is_closed() -> None:
-    async with scenario() as (port, reader, writer):
+    async with connected_port() as (port, reader, writer):
         writer.write(bytes(WAITING_BYTES_MAX + 1))
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await reader.readexactly(1)
@@ -53,9 +56,8 @@ async def test_early_connection_that_sends_too_much_is_closed() -> None:
 
 
 async def test_closing_the_port_closes_waiting_connections() -> None:
-    async with scenario() as (port, reader, _):
-        while not port._waiting:
-            await asyncio.sleep(0.001)
+    async with connected_port() as (port, reader, _):
+        await wait_until(lambda: port._waiting, "the connection is accepted")
         port.close()
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await reader.readexactly(1)
@@ -67,11 +69,11 @@ async def test_unsent_bytes_are_limited_if_python_lacks_the_constant(
 ) -> None:
     """Python 3.14.8 from conda-forge has no ``socket.TCP_NOTSENT_LOWAT``."""
     monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
-    async with scenario() as (port, reader, writer):
+    async with connected_port() as (port, reader, writer):
         echo = Echo()
         port.enter(lambda: echo)
         writer.write(b"x")
-        await reader.readexactly(len(b"heard x"))
+        await reader.readexactly(len(b"echo: x"))
 
         accepted = echo.transport.get_extra_info("socket")
         assert accepted.getsockopt(socket.IPPROTO_TCP, 25) == 128 << 10

@@ -14,7 +14,7 @@ CLIENT_HELLO = b"\x16\x03\x01\x00\x01\x01"
 
 
 class StuckQueue(HandshakeQueue):
-    """A queue in which no turn ever comes."""
+    """A queue that never admits a connection."""
 
     def __init__(self) -> None:
         super().__init__()

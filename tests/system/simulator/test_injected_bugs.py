@@ -28,7 +28,7 @@ from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
 
 SEEDS_MAX = 60
-Break = Callable[[pytest.MonkeyPatch], None]
+InjectBug = Callable[[pytest.MonkeyPatch], None]
 
 
 def ack_before_durable(patch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def start_an_epoch_without_its_tail(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Handover, "_try_start", wrong)
 
 
-def compare_with_nothing(patch: pytest.MonkeyPatch) -> None:
+def ignore_cas(patch: pytest.MonkeyPatch) -> None:
     put = Draft.put
 
     def wrong(self: Draft, command: PutKey) -> Pair | Miss:
@@ -93,14 +93,14 @@ def evict_silent_providers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(EvictionPause, "keeps", lambda self, subject, interval_ns=0: False)
 
 
-BROKEN: dict[Break, tuple[Engine, tuple[str, ...]]] = {
+BUGS: dict[InjectBug, tuple[Engine, tuple[str, ...]]] = {
     ack_before_durable: ("raft", ("G1",)),
     one_vote_too_few: ("paxos", ("quorum",)),
     publish_changes_in_reverse: ("raft", ("watch",)),
     vote_for_any_log: ("raft", ("election", "safety", "immutable")),
     read_without_a_round: ("raft", ("I8",)),
     start_an_epoch_without_its_tail: ("raft", ("I6", "raised AssertionError")),
-    compare_with_nothing: ("raft", ("linearizable",)),
+    ignore_cas: ("raft", ("linearizable",)),
     evict_silent_providers: ("raft", ("silence",)),
 }
 
@@ -117,18 +117,18 @@ def first_failure(engine: Engine) -> tuple[int, str]:
     "broken",
     [
         pytest.param(each, id=each.__name__, marks=pytest.mark.prove if number > 3 else ())
-        for number, each in enumerate(BROKEN)
+        for number, each in enumerate(BUGS)
     ],
 )
-def test_a_broken_rule_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, invariants = BROKEN[broken]
-    broken(monkeypatch)
+def test_injected_bug_is_detected(inject_bug: InjectBug, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, invariants = BUGS[inject_bug]
+    inject_bug(monkeypatch)
     _, invariant = first_failure(engine)
     assert invariant in invariants
 
 
 @pytest.mark.prove
-def test_a_failing_plan_becomes_small_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_plan_is_shrunk_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     vote_for_any_log(monkeypatch)
     seed, invariant = first_failure("raft")
     plan = generate_plan(seed, "raft")
@@ -143,7 +143,7 @@ def test_a_failing_plan_becomes_small_and_is_told(monkeypatch: pytest.MonkeyPatc
     assert "href=" not in page
 
 
-def test_the_command_tells_of_a_failing_seed_and_draws_it(
+def test_command_reports_and_draws_a_failing_seed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ack_before_durable(monkeypatch)
@@ -156,7 +156,7 @@ def test_the_command_tells_of_a_failing_seed_and_draws_it(
     assert (tmp_path / "waypost-raft-0.html").exists()
 
 
-def test_the_command_is_silent_about_what_holds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_no_error_for_passing_seeds(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["--engine", "paxos", "--seeds", "2", "--first-seed", "40"]
     assert simulate.simulate.main(command, standalone_mode=False) == exits.OK
     printed = capsys.readouterr()
@@ -164,11 +164,11 @@ def test_the_command_is_silent_about_what_holds(capsys: pytest.CaptureFixture[st
     assert printed.err == ""
 
 
-def test_one_seed_is_told_message_by_message(capsys: pytest.CaptureFixture[str]) -> None:
+def test_trace_option_prints_each_message(capsys: pytest.CaptureFixture[str]) -> None:
     assert simulate.simulate.main(["--seed", "3", "--trace"], standalone_mode=False) == exits.OK
     assert "Append(" in capsys.readouterr().out
 
 
-def test_a_run_ends_at_the_same_index_however_often() -> None:
+def test_repeated_run_commits_the_same_number_of_entries() -> None:
     ends: set[Index] = {run_seed(5, "raft").marks["entries committed"] for _ in range(2)}
     assert len(ends) == 1

@@ -70,7 +70,7 @@ STEPS_MAX = 200_000
 """A run that exceeds this many steps is considered livelocked."""
 
 
-class World:
+class Simulation:
     """One run of a plan."""
 
     def __init__(self, plan: Plan, *, details: bool = False) -> None:
