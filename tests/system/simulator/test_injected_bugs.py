@@ -114,7 +114,7 @@ def first_failure(engine: Engine) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize(
-    "broken",
+    "inject_bug",
     [
         pytest.param(each, id=each.__name__, marks=pytest.mark.prove if number > 3 else ())
         for number, each in enumerate(BUGS)

@@ -56,7 +56,11 @@ def random_history(
         result = "ok"
         if kind == "register":
             args = (name, f"v{number}")
-            health = registered[name][1] if name in registered and registered[name][1] == "draining" else "passing"
+            health = (
+                registered[name][1]
+                if name in registered and registered[name][1] == "draining"
+                else "passing"
+            )
             registered[name] = (f"v{number}", health)
         elif name not in registered:
             result = UNKNOWN

@@ -28,7 +28,11 @@ def test_ddmin_result_fails_and_is_minimal(items: list[int], wanted: set[int]) -
 def test_ddmin_stops_at_its_attempt_limit() -> None:
     attempts: list[int] = []
 
-    ddmin(list(range(100)), lambda candidate: bool(attempts.append(len(candidate))) or 50 in candidate, attempts=5)
+    ddmin(
+        list(range(100)),
+        lambda candidate: bool(attempts.append(len(candidate))) or 50 in candidate,
+        attempts=5,
+    )
 
     assert len(attempts) == 5
 

@@ -109,9 +109,7 @@ async def test_random_user_supplied_secret_is_accepted(tmp_path: Path, secret: s
 
 
 @pytest.mark.parametrize("secret", ["", "password", WORDS, "0" * 64, "ab12"])
-async def test_weak_secret_is_rejected_without_being_echoed(
-    tmp_path: Path, secret: str
-) -> None:
+async def test_weak_secret_is_rejected_without_being_echoed(tmp_path: Path, secret: str) -> None:
     with pytest.raises(Invalid, match="cluster secret") as refused:
         await keys_of(tmp_path, "a", secret)
     assert not secret or secret not in str(refused.value)

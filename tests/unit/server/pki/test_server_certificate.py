@@ -132,9 +132,7 @@ def test_invalid_certificate_or_key_is_rejected_at_startup(
         ServerCertificate(files)
 
 
-def test_both_authorities_are_valid_during_a_rotation() -> (
-    None
-):
+def test_both_authorities_are_valid_during_a_rotation() -> None:
     keys, new = NodeKeys("", "a"), ClusterSecret(generate_cluster_secret())
     keys.use(SECRET)
     certificate = ServerCertificate(SignedByRegistry(keys, lambda: ["a"]))

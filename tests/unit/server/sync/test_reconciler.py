@@ -18,7 +18,7 @@ from waypost._server.sync.reconciler import (
     Reconciler,
     SyncStep,
 )
-from waypost.registry import HEALTHS, Health, Instance, validate_instance
+from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60
 URLS = [
@@ -212,7 +212,9 @@ def test_replaced_or_moved_instances_are_not_held(moves: bool) -> None:
 
 def test_modified_copy_is_restored_with_a_reason() -> None:
     _, target, syncs = copied(1)
-    target.entries = {key: replace(entry, health="critical") for key, entry in target.entries.items()}
+    target.entries = {
+        key: replace(entry, health="critical") for key, entry in target.entries.items()
+    }
     assert [step.why for step in syncs.turn()] == ["health is 'critical' and should be 'passing'"]
 
 
@@ -247,7 +249,7 @@ def test_copy_that_cannot_be_marked_critical_is_removed() -> None:
     assert target.ports() == []
 
 
-@pytest.mark.parametrize(("instances", "was_away"), [(30, False), (3, True)])
+@pytest.mark.parametrize(("instances", "had_outage"), [(30, False), (3, True)])
 def test_removals_are_held_although_other_services_grow(instances: int, had_outage: bool) -> None:
     source, target, syncs = copied(instances)
     source.entries.clear()

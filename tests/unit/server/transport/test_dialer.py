@@ -7,10 +7,10 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
 import pytest
-from tests.support.waiting import wait_until
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.waiting import wait_until
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import CONNECTIONS_PER_ADDRESS_MAX, Dialer, NotDialled
 from waypost.errors import Invalid
@@ -67,7 +67,9 @@ async def test_metadata_and_link_local_addresses_are_always_blocked(
 
 
 @given(st.integers(1 << 24, (224 << 24) - 1).map(IPv4Address), st.sampled_from(FORMS[:5]))
-def test_ipv4_address_gets_the_same_verdict_in_every_notation(address: IPv4Address, form: str) -> None:
+def test_ipv4_address_gets_the_same_verdict_in_every_notation(
+    address: IPv4Address, form: str
+) -> None:
     allowed = AllowedAddresses()
     number = int(address)
 

@@ -4,13 +4,12 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import Callable
 from typing import cast
 
 import msgspec
 import pytest
-from tests.support.waiting import wait_until
 
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.transport import peer_frames
@@ -48,7 +47,7 @@ class PeerHarness:
         self.peers: Peers
         self.server: asyncio.Server
 
-    async def start(self, port: int = 0) -> "Side":
+    async def start(self, port: int = 0) -> "PeerHarness":
         loop = asyncio.get_running_loop()
         self.server = await loop.create_server(lambda: Listener(self), "127.0.0.1", port)
         address = f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
@@ -69,7 +68,6 @@ class PeerHarness:
         self.server.close()
         await self.peers.close()
         await self.server.wait_closed()
-
 
     async def wait_for_link(self, nid: int) -> None:
         await wait_until(lambda: self.connected == [nid], f"{self.nid} is connected to {nid}")
@@ -228,8 +226,7 @@ async def test_peer_that_still_listens_is_not_reported_as_ended() -> None:
     await two.peers.close()
     two.discarding = True
     await wait_until(lambda: one.unreachable == [2], "the connection is lost")
-    attempts = len(two.hellos)
-    await wait_until(lambda: len(two.hellos) >= attempts + 2, "node 1 has tried to reconnect")
+    await wait_until(lambda: one.connected == [2, 2], "the link is restored")
 
     assert one.gone == []
     await one.stop()

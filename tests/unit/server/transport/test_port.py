@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from tests.support.waiting import wait_until
 
+from tests.support.waiting import wait_until
 from waypost._server.transport.port import WAITING_BYTES_MAX, NativePort
 
 
