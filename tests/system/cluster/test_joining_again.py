@@ -28,7 +28,7 @@ async def take_snapshot(world: World, name: str) -> None:
 
 
 async def lose_the_majority(world: World, engine: str = "raft") -> None:
-    """Register an instance at three members, lose b and c for good, and recover a."""
+    """Register an instance on three members, delete b and c, and force the recovery of a."""
     await world.start("a", "b", "c", engine=engine)
     await world.register("a", "before")
     await world.stop()
@@ -40,9 +40,7 @@ async def lose_the_majority(world: World, engine: str = "raft") -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-async def test_an_empty_node_joins_a_cluster_that_was_recovered(
-    tmp_path: Path, engine: str
-) -> None:
+async def test_empty_node_joins_a_recovered_cluster(tmp_path: Path, engine: str) -> None:
     async with scenario(tmp_path) as world:
         await lose_the_majority(world, engine)
         await world.start("d", seeds=(world.line["a"],))
@@ -50,7 +48,7 @@ async def test_an_empty_node_joins_a_cluster_that_was_recovered(
         await world.holds_all("d")
 
 
-async def test_machines_whose_disks_were_lost_come_back_after_a_recovery_as_they_were_started(
+async def test_lost_members_rejoin_with_their_original_options(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -60,7 +58,7 @@ async def test_machines_whose_disks_were_lost_come_back_after_a_recovery_as_they
         await world.holds_all("c")
 
 
-async def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace_a_member(
+async def test_learners_of_a_recovered_cluster_can_be_promoted(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -75,7 +73,7 @@ async def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace
         await world.holds_all("d")
 
 
-async def test_node_that_joined_a_recovered_cluster_stays_a_member_after_restart(
+async def test_member_of_a_recovered_cluster_survives_a_restart(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -88,7 +86,7 @@ async def test_node_that_joined_a_recovered_cluster_stays_a_member_after_restart
         await world.holds_all("d")
 
 
-async def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_its_engine(
+async def test_node_joins_after_an_engine_switch_and_a_recovery(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -103,7 +101,7 @@ async def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_i
         await world.holds_all("d")
 
 
-async def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) -> None:
+async def test_nodes_join_a_restored_registry(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("b", initial_cluster={})
         await world.register("b", "before")
@@ -120,7 +118,7 @@ async def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-async def test_nodes_join_from_a_snapshot_that_was_taken_before_the_recovery(
+async def test_node_joins_from_a_snapshot_older_than_the_recovery(
     tmp_path: Path, engine: str
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -147,7 +145,7 @@ def flip_a_bit(path: Path) -> None:
 @pytest.mark.parametrize(
     ("snapshots", "damage"), [(1, flip_a_bit), (2, flip_a_bit), (2, Path.unlink)]
 )
-async def test_damaged_snapshot_is_reported_and_replaced_when_a_node_needs_it(
+async def test_damaged_snapshot_is_replaced_for_a_joining_node(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -169,14 +167,14 @@ async def test_damaged_snapshot_is_reported_and_replaced_when_a_node_needs_it(
         assert "The latest snapshot is unreadable" in caplog.text
 
 
-async def test_a_recovered_cluster_reports_one_cluster_id(tmp_path: Path) -> None:
+async def test_recovered_cluster_reports_one_cluster_id(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await lose_the_majority(world)
 
         assert (await world.request("status")).cluster == world.up["a"].node.cluster
 
 
-async def test_a_learner_that_does_not_catch_up_is_reported_until_it_does(
+async def test_lagging_learner_is_reported_until_it_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def until_behind(*subjects: str) -> None:

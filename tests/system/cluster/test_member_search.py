@@ -83,7 +83,7 @@ async def test_members_that_swap_addresses_reconnect_and_store_them(
         await world.holds_all("c")
 
 
-async def test_one_address_in_join_is_enough_after_all_members_have_moved(tmp_path: Path) -> None:
+async def test_one_join_address_finds_members_that_all_moved(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start(*"abc")
         await world.register("a", "before")
@@ -137,7 +137,7 @@ async def test_unverified_claim_does_not_stop_secured_registry_with_data(tmp_pat
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-async def test_open_registry_with_data_gives_way_only_while_new(
+async def test_claim_stops_an_open_registry_only_while_it_is_new(
     tmp_path: Path, is_restarted: bool
 ) -> None:
     world = World(tmp_path)
@@ -189,7 +189,7 @@ async def test_options_that_contradict_the_directory_are_logged(
         assert "Ignoring --learner" in caplog.text
 
 
-async def test_nodes_in_cluster_option_are_reported_until_they_join(tmp_path: Path) -> None:
+async def test_missing_initial_members_are_reported_until_they_join(tmp_path: Path) -> None:
     def missing() -> list[str]:
         problems = world.up["a"].node.problems.current()
         return [each.subject for each in problems if "members in --cluster" in each.message]

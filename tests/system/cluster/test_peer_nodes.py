@@ -21,8 +21,8 @@ from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
 
-PATIENT = Settings(election=1_000_000_000, heartbeat=100_000_000)
-"""Whoever closes its connections is replaced at once; who only waits for a processor is not."""
+LONG_TIMEOUTS = Settings(election=1_000_000_000, heartbeat=100_000_000)
+"""A busy machine causes no election, but a node that disconnects is still replaced quickly."""
 
 
 class World:
@@ -40,7 +40,7 @@ class World:
                         address=line[name],
                         initial_cluster=line,
                         engine=engine,
-                        settings=PATIENT,
+                        settings=LONG_TIMEOUTS,
                     ),
                     native_port=port,
                     http_port=None,
@@ -106,9 +106,7 @@ async def register(node: Server, name: str, ttl_ms: int = 0) -> int:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-async def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_barrier(
-    tmp_path: Path, engine: str
-) -> None:
+async def test_write_at_a_follower_is_visible_to_later_reads(tmp_path: Path, engine: str) -> None:
     async with scenario(tmp_path, engine) as world:
         follower = await world.follower()
         for n in range(20):
@@ -122,7 +120,7 @@ async def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_b
             assert result.source == node.registry.unfiltered.source
 
 
-async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(
+async def test_isolated_follower_rejects_reads_over_max_stale(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -140,7 +138,7 @@ async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_o
             follower.registry.unfiltered.require_fresh(100, 0)
 
 
-async def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_go_on(
+async def test_only_the_leases_of_a_lost_node_expire(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -162,7 +160,7 @@ async def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_g
         assert "was unreachable" in changes[-1].record.why
 
 
-async def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_path: Path) -> None:
+async def test_renewal_at_another_node_reaches_the_lease_owner(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(follower, "o-1", ttl_ms=1_000)
@@ -173,11 +171,11 @@ async def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_
             await asyncio.sleep(0.1)
 
         assert has(leader, "o-1")
-        assert leader.node.revision == revision  # no renewal enters the log
+        assert leader.node.revision == revision  # Renewals are not written to the log.
         await world.until(lambda: not has(leader, "o-1"))
 
 
-async def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Path) -> None:
+async def test_renewal_takes_over_the_lease_of_a_lost_node(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(follower, "o-1", ttl_ms=2_000)
@@ -193,14 +191,14 @@ async def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Pat
         assert session.node == leader.node.name
 
 
-async def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> None:
+async def test_removing_an_unknown_member_is_rejected(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         follower = await world.follower()
         with pytest.raises(Invalid, match=r"'z' is not a member\. The members are 'a', 'b', 'c'"):
             await follower.registry.cluster(ClusterRequest("remove", "z"))
 
 
-async def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_path: Path) -> None:
+async def test_status_responds_during_a_membership_change(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         leader = await world.leader()
         others = leader.node.peers
@@ -226,7 +224,7 @@ async def test_only_the_responding_node_has_a_last_contact_of_zero(
         assert [m.name for m in state.members if m.last_contact_ms == 0] == [state.node]
 
 
-async def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> None:
+async def test_transfer_elects_the_named_member(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         follower = await world.follower()
         name = follower.node.name
@@ -236,7 +234,7 @@ async def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> No
         assert follower.registry.status().leader == name
 
 
-async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> None:
+async def test_transfer_to_a_stopped_member_fails(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         leader, gone = await world.leader(), await world.follower()
         name = gone.node.name
@@ -246,7 +244,7 @@ async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> No
         await register(leader, "after")
 
 
-def test_a_node_that_never_heard_a_leader_says_that_the_age_of_its_data_is_unknown() -> None:
+def test_data_of_unknown_age_is_too_stale() -> None:
     view = cast("LocalView", SimpleNamespace(age_ms=AGE_UNKNOWN_MS))
     with pytest.raises(TooStale, match="its data may be arbitrarily old"):
         LocalView.require_fresh(view, 100, 0)

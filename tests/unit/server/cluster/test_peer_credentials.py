@@ -25,7 +25,7 @@ from waypost._server.transport.peer_frames import (
 
 
 def secret(world: World) -> dict[str, object]:
-    """How each node is started: the same for all of them."""
+    """Return the options that start a, b and c with a shared secret."""
     file = world.directory / "secret"
     if not file.exists():
         file.write_text(generate_cluster_secret())
@@ -36,23 +36,22 @@ def secret(world: World) -> dict[str, object]:
 async def send_first_frame(
     address: str, kind: int, body: bytes, tls: ssl.SSLContext | None = None
 ) -> tuple[int, bytes]:
-    """What a node answers to a stranger's first frame."""
+    """Send one frame on a new connection, and return the response's kind and body."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
     frames = FrameReader(1 << 20)
     try:
         writer.write(encode_frame(kind, 1, body))
-        async with asyncio.timeout(10):
-            while data := await reader.read(1 << 16):
-                for reported, _, content in frames.feed(data):
-                    return reported, bytes(content)
-        raise AssertionError("no answer")
+        while data := await reader.read(1 << 16):
+            for response_kind, _, content in frames.feed(data):
+                return response_kind, bytes(content)
+        raise AssertionError("The node closed the connection without a response.")
     finally:
         writer.close()
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_secret(
+async def test_secured_node_rejects_peers_without_the_secret(
     tmp_path: Path, is_secured: bool
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -61,20 +60,20 @@ async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_s
         node = world.up["a"].node
         assert node.peers is not None
         request = BootstrapRequest(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
-        found = await send_first_frame(world.line["a"], BOOTSTRAP, peer_frames.encode(request))
+        response = await send_first_frame(world.line["a"], BOOTSTRAP, peer_frames.encode(request))
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
         welcome = await send_first_frame(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
 
         if is_secured:
-            for kind, body in (found, welcome):
+            for kind, body in (response, welcome):
                 assert kind == wire.FAULT
                 assert "--secret-file" in wire.decode_fault(body).message
         else:
-            assert (found[0], welcome[0]) == (BOOTSTRAP_RESPONSE, PEER_WELCOME)
+            assert (response[0], welcome[0]) == (BOOTSTRAP_RESPONSE, PEER_WELCOME)
         await world.register("b", "after")
 
 
-async def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_path: Path) -> None:
+async def test_node_with_a_lost_disk_rejoins_with_the_secret(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         await world.register("a", "before")
@@ -87,7 +86,7 @@ async def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_p
         await world.holds_all("c")
 
 
-async def test_cluster_secret_does_not_allow_impersonating_another_member(tmp_path: Path) -> None:
+async def test_secret_does_not_allow_impersonating_a_member(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         started = secret(world)
         await world.start("a", "b", "c", **started)
@@ -108,7 +107,7 @@ async def test_cluster_secret_does_not_allow_impersonating_another_member(tmp_pa
         await world.register("b", "after")
 
 
-async def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_that_proves_itself(
+async def test_client_with_a_fingerprint_fails_over(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -121,12 +120,12 @@ async def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_tha
         ):
             await world.up.pop("a").stop()
 
-            found = await registry.resolve("web", consistency="linearizable")
+            response = await registry.resolve("web", consistency="linearizable")
 
-            assert [each.port for each in found.instances] == [8000]
+            assert [each.port for each in response.instances] == [8000]
 
 
-async def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows(
+async def test_blocking_client_connects_with_a_fingerprint(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:

@@ -10,7 +10,7 @@ from tests.unit.server.cluster.nodes import scenario
 from waypost._server.cluster.peer_nodes import Cluster
 
 
-async def test_link_that_is_blocked_in_one_direction_is_reported_by_every_member(
+async def test_every_member_reports_a_one_way_link_failure(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:

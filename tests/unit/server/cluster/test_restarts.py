@@ -51,7 +51,7 @@ async def test_member_restarted_alone_serves_its_last_state(
             await world.stop()
 
 
-async def test_member_that_has_not_caught_up_reports_no_problems_of_its_catalog(
+async def test_lagging_member_reports_no_catalog_problems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scenario(tmp_path) as world:

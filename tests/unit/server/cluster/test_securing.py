@@ -15,12 +15,12 @@ from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
 ALLOW_INTRUDER = AccessRequest(
-    "allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32))
+    "allow", "intruder", Grants(admin=True), sha256_of(token_of(b"s" * 32))
 )
 
 
 async def try_unauthenticated(address: str) -> None:
-    """Keep asking to become an admin; raises the refusal that is final."""
+    """Request admin access until the node is up, and raise its final error."""
     while True:
         try:
             await request_access(address, ALLOW_INTRUDER)
@@ -29,13 +29,11 @@ async def try_unauthenticated(address: str) -> None:
         except Unavailable:
             await asyncio.sleep(0)
         else:
-            raise AssertionError("a stranger has become an admin")
+            raise AssertionError("An unauthenticated client became an admin.")
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
-async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
-    tmp_path: Path, names: str
-) -> None:
+async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names: str) -> None:
     async with scenario(tmp_path) as world:
         file = tmp_path / "secret"
         file.write_text(generate_cluster_secret())
@@ -53,10 +51,10 @@ async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
         operator = await asyncio.to_thread(operator_connection_string, tmp_path / "a")
         state = await request_access(operator, AccessRequest("list"))
         assert state.is_enforced
-        assert [each.name for each in state.identities] == ["dns"]  # which has no token
+        assert [each.name for each in state.identities] == ["dns"]  # This identity has no token.
 
 
-async def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: Path) -> None:
+async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={})
         await world.register("a", "before")
@@ -80,7 +78,7 @@ async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Pat
 
         node.mark_secured()
         state = await request_access(world.line["a"], ALLOW_INTRUDER)
-        assert state.identities, "until then the registry was there for the taking"
+        assert state.identities, "the request must succeed once the node stops waiting"
 
 
 async def test_restored_registry_stays_secured_and_keeps_given_secret(

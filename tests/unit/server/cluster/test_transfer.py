@@ -44,7 +44,7 @@ async def test_transfer_waits_for_the_slow_disk_of_the_next_leader(
         assert (await world.request("transfer", slow)).leader == slow
 
 
-async def test_change_is_repeated_only_if_it_was_certainly_refused(
+async def test_change_is_retried_only_after_a_certain_refusal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "RELEASE_S", 60.0)  # The test machine may be slow.

@@ -3,14 +3,14 @@
 import asyncio
 import errno
 import random
-import time
-from collections.abc import Callable
+import threading
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from simulator.simdisk import SimDisk
+from tests.support.waiting import wait_until
 from waypost._protocol.commands import (
     Attach,
     Command,
@@ -40,8 +40,8 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 CONFIG = NodeConfig(name="a")
 
 
-class World:
-    """A node on a simulated disk."""
+class DiskNode:
+    """A node on a simulated disk that can be stopped and opened again."""
 
     def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
@@ -69,219 +69,215 @@ class World:
 
 
 async def test_acknowledged_writes_survive_a_restart() -> None:
-    world = World(SimDisk())
-    await world.open()
+    harness = DiskNode(SimDisk())
+    await harness.open()
     for n in range(5):
-        await world.register(n)
-    revision = world.node.revision
-    await world.node.stop()
+        await harness.register(n)
+    revision = harness.node.revision
+    await harness.node.stop()
 
-    await world.open()
+    await harness.open()
 
-    assert await world.state() == {f"o-{n}": "1" for n in range(5)}
-    assert world.node.revision == revision
-    await world.node.stop()
+    assert await harness.state() == {f"o-{n}": "1" for n in range(5)}
+    assert harness.node.revision == revision
+    await harness.node.stop()
 
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_acknowledged_writes_survive_a_power_loss(seed: int) -> None:
-    world = World(SimDisk())
+    harness = DiskNode(SimDisk())
     rng = random.Random(seed)
-    await world.open()
+    await harness.open()
     acknowledged: dict[str, int] = {}
     for version in range(rng.randrange(1, 40)):
         n = rng.randrange(4)
-        await world.register(n, str(version))
+        await harness.register(n, str(version))
         acknowledged[f"o-{n}"] = version
         if rng.random() < 0.1:
-            await world.engine.snapshot()
-    unfinished = asyncio.ensure_future(world.register(9, "9"))
+            await harness.engine.snapshot()
+    unfinished = asyncio.ensure_future(harness.register(9, "9"))
     await asyncio.sleep(0)
-    await world.node.stop()
-    world.disk.crash(rng.randrange)
+    await harness.node.stop()
+    harness.disk.crash(rng.randrange)
     await asyncio.gather(unfinished, return_exceptions=True)
 
-    await world.open()
+    await harness.open()
 
-    state = await world.state()
+    state = await harness.state()
     for name, version in acknowledged.items():
         assert int(state[name]) >= version
-    await world.node.stop()
+    await harness.node.stop()
 
 
-async def test_a_failed_fsync_ends_the_node_and_acknowledges_nothing() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    world.disk.fail("sync")
+async def test_failed_fsync_stops_the_node_without_acknowledging() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    harness.disk.fail("sync")
 
-    write = asyncio.ensure_future(world.register(2))
-    async with asyncio.timeout(5):
-        while not world.failures:
-            await asyncio.sleep(0.001)
+    write = asyncio.ensure_future(harness.register(2))
+    await wait_until(lambda: harness.failures, "the node has failed")
     with pytest.raises(TimedOut, match="may or may not have been saved"):
         await write
     with pytest.raises(ReadOnly, match="restart it"):
-        await world.register(3)
-    assert world.registry.is_ready() == (
+        await harness.register(3)
+    assert harness.registry.is_ready() == (
         False,
         "This node has failed and is read-only. Check its log and restart it.",
     )
-    assert await world.state() == {"o-1": "1"}
-    await world.node.stop()
+    assert await harness.state() == {"o-1": "1"}
+    await harness.node.stop()
 
 
-async def test_an_entry_of_a_newer_version_ends_the_node_before_its_state_is_another() -> None:
-    unknown = msgspec.msgpack.encode([1, [[[200, "orders", "o-2"]]]])  # no command has tag 200
+async def test_unknown_command_stops_the_node_before_it_is_applied() -> None:
+    unknown = msgspec.msgpack.encode([1, [[[200, "orders", "o-2"]]]])  # No command has tag 200.
 
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    revision = world.node.revision
-    world.engine.append(unknown, 0)  # as another node would have proposed it
-    async with asyncio.timeout(5):
-        while not world.failures:
-            await asyncio.sleep(0.001)
-    assert "Upgrade this node" in str(world.failures[0])
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    revision = harness.node.revision
+    harness.engine.append(unknown, 0)  # A newer node could have proposed this.
+    await wait_until(lambda: harness.failures, "the node has failed")
+    assert "Upgrade this node" in str(harness.failures[0])
     with pytest.raises(ReadOnly, match="restart it"):
-        await world.register(3)
-    assert (await world.state(), world.engine.applied) == ({"o-1": "1"}, revision)
-    await world.node.stop()
+        await harness.register(3)
+    assert (await harness.state(), harness.engine.applied) == ({"o-1": "1"}, revision)
+    await harness.node.stop()
 
-    world.failures.clear()
-    await world.open()  # by the same version again
-    assert [f"Log entry {revision + 1} " in str(each) for each in world.failures] == [True]
-    await world.node.stop()
+    harness.failures.clear()
+    await harness.open()  # The same build fails again.
+    assert [f"Log entry {revision + 1} " in str(each) for each in harness.failures] == [True]
+    await harness.node.stop()
 
 
-async def test_a_core_that_breaks_a_rule_of_its_own_ends_the_node() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
+async def test_failed_core_assertion_stops_the_node() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
     with pytest.raises(AssertionError, match="never issued"):
-        world.engine._on_durable(10**9, 0)
+        harness.engine._on_durable(10**9, 0)
 
-    assert [type(each) for each in world.failures] == [AssertionError]
+    assert [type(each) for each in harness.failures] == [AssertionError]
     with pytest.raises(ReadOnly, match="restart it"):
-        await world.register(2)
-    await world.node.stop()
+        await harness.register(2)
+    await harness.node.stop()
 
-    await world.open()
-    assert await world.state() == {"o-1": "1"}
-    await world.node.stop()
+    await harness.open()
+    assert await harness.state() == {"o-1": "1"}
+    await harness.node.stop()
 
 
-async def test_on_a_full_disk_reads_go_on_writes_are_refused_and_space_brings_them_back() -> None:
-    def wide(world: World) -> list:  # type: ignore[type-arg]
+async def test_full_disk_makes_the_node_read_only_until_space_is_freed() -> None:
+    def large_write(harness: DiskNode) -> list[Command]:
         meta = {f"key-{n}": "x" * 500 for n in range(60)}
-        version = str(world.node.revision)
+        version = str(harness.node.revision)
         return [
             Register(Instance("wide", f"w-{n}", "10.0.0.1", 80, version=version, meta=meta))
             for n in range(100)
         ]
 
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    world.disk.capacity = world.disk.used
-    refused: ReadOnly | None = None
-    async with asyncio.timeout(20):
-        while refused is None:
-            try:
-                # Large enough to fill the reserved segment soon.
-                await world.registry.write(wide(world))
-            except ReadOnly as error:
-                refused = error
-    assert "disk is full" in refused.message
-    assert (await world.state())["o-1"] == "1"
-    assert not world.registry.is_ready()[0]
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    harness.disk.capacity = harness.disk.used
+    with pytest.raises(ReadOnly, match="disk is full"):
+        while True:  # The writes are large, so they soon fill the preallocated segment.
+            await harness.registry.write(large_write(harness))
+    assert (await harness.state())["o-1"] == "1"
+    assert not harness.registry.is_ready()[0]
 
-    world.disk.capacity = None
-    async with asyncio.timeout(20):
-        while not world.registry.is_ready()[0]:
-            await asyncio.sleep(0.01)
-    await world.register(2)
-    assert (await world.state())["o-2"] == "1"
-    await world.node.stop()
+    harness.disk.capacity = None
+    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await harness.register(2)
+    assert (await harness.state())["o-2"] == "1"
+    await harness.node.stop()
 
 
-async def test_a_snapshot_cuts_the_log_and_a_restart_goes_on_from_it() -> None:
-    world = World(SimDisk())
-    await world.open()
+async def test_restart_loads_the_snapshot_and_later_entries() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
     for n in range(10):
-        await world.register(n)
-    await world.engine.snapshot()
-    await world.register(11)
-    await world.node.stop()
-    assert [name for name in world.disk.names() if "snap" in name]
+        await harness.register(n)
+    await harness.engine.snapshot()
+    await harness.register(11)
+    await harness.node.stop()
+    assert [name for name in harness.disk.names() if "snap" in name]
 
-    await world.open()
+    await harness.open()
 
-    assert len(await world.state()) == 11
-    await world.node.stop()
+    assert len(await harness.state()) == 11
+    await harness.node.stop()
 
 
-async def test_a_snapshot_holds_nothing_that_follows_the_entry_it_stands_for() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    applied = world.engine.applied
-    write = asyncio.ensure_future(world.register(2))
-    async with asyncio.timeout(5):
-        while not world.engine.is_busy:
-            await asyncio.sleep(0)
-    time.sleep(0.1)  # it is durable now, and the event loop hears of it in its next turn
-    assert world.engine.applied == applied
-    await world.engine.snapshot()
+async def test_snapshot_excludes_entries_after_its_index() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    applied = harness.engine.applied
+    may_sync, is_durable = threading.Event(), threading.Event()
+
+    def delay_sync(operation: str, name: str) -> None:
+        if operation == "sync":
+            may_sync.wait()
+
+    harness.disk.before = delay_sync
+    write = asyncio.ensure_future(harness.register(2))
+    await wait_until(lambda: harness.engine.is_busy, "the write is submitted")
+    assert harness.engine._disk is not None
+    harness.engine._disk._queue.put(is_durable.set)
+    may_sync.set()
+    is_durable.wait()  # Block the event loop, so that the entry is durable but not yet applied.
+    assert harness.engine.applied == applied
+    await harness.engine.snapshot()
     await write
-    await world.node.stop()
+    await harness.node.stop()
 
-    await world.open()
+    await harness.open()
 
-    assert world.failures == []
-    await world.register(3)
-    assert await world.state() == {"o-1": "1", "o-2": "1", "o-3": "1"}
-    await world.node.stop()
+    assert harness.failures == []
+    await harness.register(3)
+    assert await harness.state() == {"o-1": "1", "o-2": "1", "o-3": "1"}
+    await harness.node.stop()
 
 
-async def test_a_snapshot_that_fails_costs_space_and_not_data() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    world.disk.fail("rename")
+async def test_failed_snapshot_loses_no_data() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    harness.disk.fail("rename")
     with pytest.raises(WaypostError):
-        await world.engine.snapshot()
-    await world.register(2)
-    await world.node.stop()
+        await harness.engine.snapshot()
+    await harness.register(2)
+    await harness.node.stop()
 
-    await world.open()
+    await harness.open()
 
-    assert len(await world.state()) == 2
-    await world.node.stop()
+    assert len(await harness.state()) == 2
+    await harness.node.stop()
 
 
-async def test_a_node_with_another_name_is_refused_the_directory() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.node.stop()
+async def test_directory_of_another_node_name_is_rejected() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.node.stop()
 
     with pytest.raises(WaypostError, match="belongs to node 'a'"):
-        await open_node(NodeConfig(name="b"), disk=world.disk, on_fatal=print)
+        await open_node(NodeConfig(name="b"), disk=harness.disk, on_fatal=print)
 
 
-async def test_a_linearizable_read_sees_every_write_acknowledged_before_it() -> None:
-    world = World(SimDisk())
-    await world.open()
+async def test_linearizable_read_sees_acknowledged_writes() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
     for n in range(20):
-        await world.register(n)
-        result = await world.registry.unfiltered.resolve(
+        await harness.register(n)
+        result = await harness.registry.unfiltered.resolve(
             Resolve("orders", consistency="linearizable")
         )
         assert len(result.records) == n + 1
-    await world.node.stop()
+    await harness.node.stop()
 
 
-async def test_in_memory_nothing_is_kept_and_the_status_says_so() -> None:
+async def test_in_memory_node_reports_that_it_is_not_durable() -> None:
     node = await open_node(CONFIG, on_fatal=print)
     registry = NodeRegistry(node)
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 80), ttl_ms=0)
@@ -289,96 +285,95 @@ async def test_in_memory_nothing_is_kept_and_the_status_says_so() -> None:
     await node.stop()
 
 
-async def test_cluster_time_goes_on_after_a_restart() -> None:
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    before = world.node.catalog.now_ms
-    await world.node.stop()
-    await world.open()
-    await world.register(2)
-    assert world.node.catalog.now_ms >= before
-    await world.node.stop()
+async def test_cluster_time_does_not_go_back_after_a_restart() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    before = harness.node.catalog.now_ms
+    await harness.node.stop()
+    await harness.open()
+    await harness.register(2)
+    assert harness.node.catalog.now_ms >= before
+    await harness.node.stop()
 
 
 async def test_slowly_growing_log_is_truncated_after_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_snapshots, "QUIET_LOG_BYTES_MIN", 1)
-    world = World(SimDisk())
-    await world.open()
-    await world.register(0)
-    snapshots = world.engine._snapshots
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(0)
+    snapshots = harness.engine._snapshots
     assert not snapshots.is_due
     assert not snapshots.is_writing
 
     monkeypatch.setattr(state_snapshots, "QUIET_S", 0.0)
 
     assert snapshots.is_due
-    await world.node.stop()
+    await harness.node.stop()
 
 
-async def test_free_memory_is_released_after_small_snapshots_only_once_in_a_while(
+async def test_memory_release_after_small_snapshots_is_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     release = Mock()
     monkeypatch.setattr(state_snapshots, "_release_free_memory", release)
-    world = World(SimDisk())
-    await world.open()
-    snapshots = world.engine._snapshots
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    snapshots = harness.engine._snapshots
     snapshots._released_s -= state_snapshots.QUIET_S
 
     for number in range(2):
-        await world.register(number)
+        await harness.register(number)
         await snapshots.begin()
         release.assert_called_once()
-    await world.node.stop()
+    await harness.node.stop()
 
 
-async def fill_disk(world: World) -> None:
+async def fill_disk(harness: DiskNode) -> None:
     """Fill the disk, and write until the node has noticed."""
-    world.disk.capacity = world.disk.used
+    harness.disk.capacity = harness.disk.used
     with pytest.raises(ReadOnly):
-        async with asyncio.timeout(20):
-            while True:
-                await world.registry.write([PutKey("ballast", b"x" * (256 << 10))])
+        while True:
+            await harness.registry.write([PutKey("ballast", b"x" * (256 << 10))])
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None:
-    world = World(SimDisk())
-    await world.open()
+    harness = DiskNode(SimDisk())
+    await harness.open()
     for name in ("stays", "crashes"):
         instance = Instance("orders", name, "127.0.0.1", 80, version="1")
-        await world.registry.write([Attach(name, "a", 60_000, 1_000), Register(instance, name)])
-    await fill_disk(world)
+        await harness.registry.write([Attach(name, "a", 60_000, 1_000), Register(instance, name)])
+    await fill_disk(harness)
     if restarts:
-        await world.node.stop()
-        await world.open()
-        await until(lambda: not world.registry.is_ready()[0])
+        await harness.node.stop()
+        await harness.open()
+        await wait_until(lambda: not harness.registry.is_ready()[0], "the node is read-only")
 
-    session = world.node.catalog.sessions.find("crashes")
+    session = harness.node.catalog.sessions.find("crashes")
     assert session is not None
     refused, *others = await asyncio.gather(
-        world.register(1),
-        world.registry.write([Expire("crashes", session.attachment, "lease expired")]),
-        world.registry.write([Attach("stays", "a", 60_000, 1_000)]),
+        harness.register(1),
+        harness.registry.write([Expire("crashes", session.attachment, "lease expired")]),
+        harness.registry.write([Attach("stays", "a", 60_000, 1_000)]),
         return_exceptions=True,
     )
     assert isinstance(refused, ReadOnly)
     assert not any(isinstance(outcome, Exception) for outcome in others)
-    assert await world.state() == {"stays": "1"}
+    assert await harness.state() == {"stays": "1"}
 
-    world.disk.capacity = None
-    await until(lambda: world.registry.is_ready()[0])
-    await world.register(1)
-    await world.node.stop()
-    await world.open()
-    assert await world.state() == {"stays": "1", "o-1": "1"}
-    await world.node.stop()
+    harness.disk.capacity = None
+    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await harness.register(1)
+    await harness.node.stop()
+    await harness.open()
+    assert await harness.state() == {"stays": "1", "o-1": "1"}
+    await harness.node.stop()
 
 
-def test_write_that_waits_for_a_later_entry_is_charged_to_the_reserve_once() -> None:
+def test_queued_write_is_charged_to_the_reserve_once() -> None:
     write: list[Command] = [SetHealth("x", "1", "passing", "x" * 50)] * COMMANDS_PER_WRITE_MAX
     part, replica, owner = encode_part(write), Replica(Catalog()), Mock()
     reserve = Reserve(lambda size: size < 2 * 3.5 * len(part))  # Enough for three writes.
@@ -394,56 +389,52 @@ def test_write_that_waits_for_a_later_entry_is_charged_to_the_reserve_once() -> 
 
 
 async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:
-    world = World(SimDisk())
-    await world.open()
+    harness = DiskNode(SimDisk())
+    await harness.open()
     crashed = Instance("orders", "o-1", "127.0.0.1", 80)
-    await world.registry.write([Attach("s", "a", 60_000, 1_000), Register(crashed, "s")])
+    await harness.registry.write([Attach("s", "a", 60_000, 1_000), Register(crashed, "s")])
     hashes = {name: name.encode().ljust(32) for name in ("odd", "other")}
-    await world.registry.write([PutIdentity(name, Grants(), each) for name, each in hashes.items()])
-    odd, other = (Principal(world.node, each) for each in hashes.values())
+    await harness.registry.write(
+        [PutIdentity(name, Grants(), each) for name, each in hashes.items()]
+    )
+    odd, other = (Principal(harness.node, each) for each in hashes.values())
     flood: list[Command] = [SetHealth("x", "1", "passing", "x" * 500)] * 500
-    await fill_disk(world)
+    await fill_disk(harness)
 
     for count in (500, 50, 1):
         with pytest.raises(ReadOnly):
             while True:
-                await write_for(world.node, odd, flood[:count])
+                await write_for(harness.node, odd, flood[:count])
 
-    await write_for(world.node, other, flood[:10])
-    session = world.node.catalog.sessions.find("s")
+    await write_for(harness.node, other, flood[:10])
+    session = harness.node.catalog.sessions.find("s")
     assert session is not None
-    await world.registry.write([Expire("s", session.attachment)])
-    assert world.node.catalog.service("orders") is None
-    await world.node.stop()
+    await harness.registry.write([Expire("s", session.attachment)])
+    assert harness.node.catalog.service("orders") is None
+    await harness.node.stop()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-async def test_node_on_a_read_only_file_system_serves_reads_and_resumes() -> None:
+async def test_read_only_file_system_serves_reads_and_recovers() -> None:
     def refuse_changes(operation: str, name: str) -> None:
         if operation in ("create", "write", "rename", "unlink"):
             raise OSError(errno.EROFS, "Read-only file system", name)
 
-    world = World(SimDisk())
-    await world.open()
-    await world.register(1)
-    await world.node.stop()
-    world.disk.before = refuse_changes
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    await harness.register(1)
+    await harness.node.stop()
+    harness.disk.before = refuse_changes
 
-    await world.open()
-    assert await world.state() == {"o-1": "1"}
-    assert not world.registry.is_ready()[0]
+    await harness.open()
+    assert await harness.state() == {"o-1": "1"}
+    assert not harness.registry.is_ready()[0]
     with pytest.raises(ReadOnly):
-        await world.registry.write([Deregister("orders", "o-1")])
+        await harness.registry.write([Deregister("orders", "o-1")])
 
-    world.disk.before = None
-    await until(lambda: world.registry.is_ready()[0])
-    await world.register(2)
-    await world.node.stop()
-    await world.open()
-    assert await world.state() == {"o-1": "1", "o-2": "1"}
-    await world.node.stop()
+    harness.disk.before = None
+    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await harness.register(2)
+    await harness.node.stop()
+    await harness.open()
+    assert await harness.state() == {"o-1": "1", "o-2": "1"}
+    await harness.node.stop()
