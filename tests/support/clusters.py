@@ -8,14 +8,17 @@
 """
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
 from tests.support.nodes import LocalServer, server_config
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
+from waypost._protocol.wire import ClusterRequest, ClusterState
 from waypost._server.cluster.startup import NodeConfig
+from waypost.errors import Unavailable
 
 
 class Cluster:
@@ -125,3 +128,41 @@ class Cluster:
         """Stop the named nodes without notifying their clients or transferring leadership."""
         for name in names:
             await self.up.pop(name).kill()
+
+    async def request(self, *request: Any) -> ClusterState:
+        """Send a ``ClusterRequest`` with these arguments to the first running node."""
+        return await next(iter(self.up.values())).registry.cluster(ClusterRequest(*request))
+
+    async def wait_for_status(
+        self, condition: Callable[[ClusterState], bool], description: str
+    ) -> None:
+        """Wait until the cluster's status satisfies a condition."""
+
+        async def is_satisfied() -> bool:
+            return condition(await self.request("status"))
+
+        await wait_until(is_satisfied, description)
+
+    async def wait_for_voters(self, names: str) -> None:
+        """Wait until exactly these nodes are voting members."""
+        await self.wait_for_status(
+            lambda state: sorted(m.name for m in state.members if m.votes) == sorted(names),
+            f"the voters are {', '.join(names)}",
+        )
+
+    async def register(self, name: str, instance_id: str) -> None:
+        """Register an instance of "orders" through a node, and retry during an election."""
+
+        async def attempt() -> bool:
+            with suppress(Unavailable):
+                await self.up[name].register("orders", instance_id, host="127.1.0.1")
+                return True
+            return False
+
+        await wait_until(attempt, f"node {name} accepts a write")
+
+    async def assert_has(self, name: str, instance_id: str) -> None:
+        """Check that a node accepts a write, and then also has an earlier instance of "orders"."""
+        await self.register(name, f"by-{name}")
+        instances = self.up[name].node.catalog.service("orders") or ()
+        assert {instance_id, f"by-{name}"} <= set(instances)

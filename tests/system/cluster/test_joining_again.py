@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.server.cluster.nodes import World, scenario
+from tests.support.clusters import Cluster
+from tests.support.waiting import wait_until
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster import peer_health, snapshot_transfer
 from waypost._server.cluster.disaster_recovery import force, plan
@@ -17,123 +18,131 @@ from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
 
 
-async def take_snapshot(world: World, name: str) -> None:
+async def take_snapshot(cluster: Cluster, name: str) -> None:
     """Compact a node's log, so that it must send a snapshot to new nodes."""
-    engine = world.up[name].node.engine
+    engine = cluster.up[name].node.engine
     assert isinstance(engine, MemberEngine)
     # The followers can commit an entry before the leader's own disk has stored it.
-    while engine.member_status.durable < engine.applied:
-        await asyncio.sleep(0.01)
+    await wait_until(
+        lambda: engine.member_status.durable >= engine.applied, "the applied entries are durable"
+    )
     await engine.snapshot()
 
 
-async def lose_the_majority(world: World, engine: str = "raft") -> None:
+async def lose_the_majority(cluster: Cluster, engine: str = "raft") -> None:
     """Register an instance on three members, delete b and c, and force the recovery of a."""
-    await world.start("a", "b", "c", engine=engine)
-    await world.register("a", "before")
-    await world.stop()
-    shutil.rmtree(world.directory / "b")
-    shutil.rmtree(world.directory / "c")
-    recovery = plan([world.directory / "a"])
+    await cluster.launch(engine=engine)
+    await cluster.register("a", "before")
+    await cluster.stop()
+    shutil.rmtree(cluster.directory / "b")
+    shutil.rmtree(cluster.directory / "c")
+    recovery = plan([cluster.directory / "a"])
     force(recovery)
-    await world.start("a")
+    await cluster.launch("a")
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 async def test_empty_node_joins_a_recovered_cluster(tmp_path: Path, engine: str) -> None:
-    async with scenario(tmp_path) as world:
-        await lose_the_majority(world, engine)
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("ad")
-        await world.holds_all("d")
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await lose_the_majority(cluster, engine)
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("ad")
+        await cluster.assert_has("d", "before")
 
 
 async def test_lost_members_rejoin_with_their_original_options(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await lose_the_majority(world)
-        await world.start("b", "c")
-        await world.until_they_vote("abc")
-        await world.holds_all("c")
+    async with Cluster(tmp_path) as cluster:
+        await lose_the_majority(cluster)
+        await cluster.launch("b", "c")
+        await cluster.wait_for_voters("abc")
+        await cluster.assert_has("c", "before")
 
 
 async def test_learners_of_a_recovered_cluster_can_be_promoted(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await lose_the_majority(world)
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await lose_the_majority(cluster)
         for name in "bcd":
-            await world.start(name, seeds=(world.line["a"],), follows_only=True)
-        await world.until(lambda state: {m.name for m in state.members} == set("abcd"))
-        await world.until(lambda state: all(m.held >= state.last for m in state.members))
-        await world.request("add", "b")
-        await world.request("replace", "b", "c")
-        await world.until_they_vote("ac")
-        await world.holds_all("d")
+            await cluster.launch(
+                name, seeds=(cluster.addresses["a"],), follows_only=True, initial_cluster={}
+            )
+        await cluster.wait_for_status(
+            lambda state: {m.name for m in state.members} == set("abcd"), "the learners have joined"
+        )
+        await cluster.wait_for_status(
+            lambda state: all(m.held >= state.last for m in state.members),
+            "the learners have caught up",
+        )
+        await cluster.request("add", "b")
+        await cluster.request("replace", "b", "c")
+        await cluster.wait_for_voters("ac")
+        await cluster.assert_has("d", "before")
 
 
 async def test_member_of_a_recovered_cluster_survives_a_restart(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await lose_the_majority(world)
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("ad")
-        await world.stop()
-        await world.start("a", "d", seeds=(world.line["b"],))
-        await world.until_they_vote("ad")
-        await world.holds_all("d")
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await lose_the_majority(cluster)
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("ad")
+        await cluster.stop()
+        await cluster.launch("a", "d", seeds=(cluster.addresses["b"],), initial_cluster={})
+        await cluster.wait_for_voters("ad")
+        await cluster.assert_has("d", "before")
 
 
 async def test_node_joins_after_an_engine_switch_and_a_recovery(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c")
-        await world.register("a", "before")
-        await world.up["a"].registry.cluster(ClusterRequest("switch", engine="paxos"))
-        await world.stop()
-        force(plan([world.directory / "a"], engine="raft"))
-        await world.start("a")
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("ad")
-        await world.holds_all("d")
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.launch()
+        await cluster.register("a", "before")
+        await cluster.up["a"].registry.cluster(ClusterRequest("switch", engine="paxos"))
+        await cluster.stop()
+        force(plan([cluster.directory / "a"], engine="raft"))
+        await cluster.launch("a")
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("ad")
+        await cluster.assert_has("d", "before")
 
 
 async def test_nodes_join_a_restored_registry(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("b", initial_cluster={})
-        await world.register("b", "before")
-        _, chunks = await world.up["b"].registry.backup("linearizable")
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.launch("b", initial_cluster={})
+        await cluster.register("b", "before")
+        _, chunks = await cluster.up["b"].registry.backup("linearizable")
         backup = tmp_path / "backup"
         backup.write_bytes(b"".join(chunks))
-        await world.stop()
+        await cluster.stop()
         restore(backup, tmp_path / "a", name="a")
-        await world.start("a", initial_cluster={})
-        await world.start("c", seeds=(world.line["a"],))
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("acd")
-        await world.holds_all("d")
+        await cluster.launch("a", initial_cluster={})
+        await cluster.launch("c", seeds=(cluster.addresses["a"],), initial_cluster={})
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("acd")
+        await cluster.assert_has("d", "before")
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 async def test_node_joins_from_a_snapshot_older_than_the_recovery(
     tmp_path: Path, engine: str
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", engine=engine)
-        await world.register("a", "before")
-        await take_snapshot(world, "a")
-        await world.stop()
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.launch(engine=engine)
+        await cluster.register("a", "before")
+        await take_snapshot(cluster, "a")
+        await cluster.stop()
         force(plan([tmp_path / "a"]))
-        await world.start("a")
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("ad")
-        await world.holds_all("d")
-        await world.stop()
-        await world.start("a", "d", seeds=(world.line["a"],))
-        await world.holds_all("d")
+        await cluster.launch("a")
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("ad")
+        await cluster.assert_has("d", "before")
+        await cluster.stop()
+        await cluster.launch("a", "d", seeds=(cluster.addresses["a"],), initial_cluster={})
+        await cluster.assert_has("d", "before")
 
 
 def flip_a_bit(path: Path) -> None:
@@ -154,50 +163,47 @@ async def test_damaged_snapshot_is_replaced_for_a_joining_node(
 ) -> None:
     monkeypatch.setattr(state_snapshots, "_PAUSE_S", 0)
     monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.02,))
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={})
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.launch("a", initial_cluster={})
         for instance_id in ("before", "later")[:snapshots]:
-            await world.register("a", instance_id)
-            await take_snapshot(world, "a")
+            await cluster.register("a", instance_id)
+            await take_snapshot(cluster, "a")
         damage(max((tmp_path / "a").glob("snap-*.snap")))
 
-        await world.start("d", seeds=(world.line["a"],), follows_only=True)
+        await cluster.launch("d", seeds=(cluster.addresses["a"],), follows_only=True)
 
-        await world.holds_all("d")
+        await cluster.assert_has("d", "before")
         assert "The latest snapshot is unreadable" in caplog.text
 
 
 async def test_recovered_cluster_reports_one_cluster_id(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await lose_the_majority(world)
+    async with Cluster(tmp_path) as cluster:
+        await lose_the_majority(cluster)
 
-        assert (await world.request("status")).cluster == world.up["a"].node.cluster
+        assert (await cluster.request("status")).cluster == cluster.up["a"].node.cluster
 
 
 async def test_lagging_learner_is_reported_until_it_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def until_behind(*subjects: str) -> None:
-        async with asyncio.timeout(20):
-            while subjects != tuple(
-                problem.subject
-                for problem in world.up["a"].node.problems.current()
-                if problem.kind == "MemberBehind"
-            ):
-                await asyncio.sleep(0.02)
+    def lagging() -> list[str]:
+        problems = cluster.up["a"].node.problems.current()
+        return [problem.subject for problem in problems if problem.kind == "MemberBehind"]
 
     monkeypatch.setattr(peer_health, "BEHIND_NS", 200_000_000)
     monkeypatch.setattr(peer_health, "REPORT_EVERY_S", 0.05)
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={})
-        await world.register("a", "before")
-        await take_snapshot(world, "a")
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.launch("a", initial_cluster={})
+        await cluster.register("a", "before")
+        await take_snapshot(cluster, "a")
         with monkeypatch.context() as patch:
             # The learner never receives the snapshot, so every attempt fails.
             patch.setattr(SnapshotSender, "take", lambda self, src, *_: self.lost(src))
             start = asyncio.create_task(
-                world.start("d", seeds=(world.line["a"],), follows_only=True)
+                cluster.launch("d", seeds=(cluster.addresses["a"],), follows_only=True)
             )
-            await until_behind(f"d at {world.line['d']}")
+            await wait_until(
+                lambda: lagging() == [f"d at {cluster.addresses['d']}"], "the learner is reported"
+            )
         await start
-        await until_behind()
+        await wait_until(lambda: not lagging(), "the learner has caught up")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.unit.server.cluster.nodes import World, scenario
+from tests.support.clusters import Cluster
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
@@ -24,13 +24,10 @@ from waypost._server.transport.peer_frames import (
 )
 
 
-def secret(world: World) -> dict[str, object]:
-    """Return the options that start a, b and c with a shared secret."""
-    file = world.directory / "secret"
-    if not file.exists():
-        file.write_text(generate_cluster_secret())
-    members = {name: world.line[name] for name in "abc"}
-    return {"initial_cluster": members, "secret_file": str(file)}
+@pytest.fixture
+def secret_file(tmp_path: Path) -> str:
+    (tmp_path / "secret").write_text(generate_cluster_secret())
+    return str(tmp_path / "secret")
 
 
 async def send_first_frame(
@@ -52,17 +49,21 @@ async def send_first_frame(
 
 @pytest.mark.parametrize("is_secured", [False, True])
 async def test_secured_node_rejects_peers_without_the_secret(
-    tmp_path: Path, is_secured: bool
+    tmp_path: Path, secret_file: str, is_secured: bool
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **(secret(world) if is_secured else {}))
-        await world.register("a", "before")
-        node = world.up["a"].node
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(secret_file=secret_file if is_secured else "")
+        await cluster.register("a", "before")
+        node = cluster.up["a"].node
         assert node.peers is not None
         request = BootstrapRequest(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
-        response = await send_first_frame(world.line["a"], BOOTSTRAP, peer_frames.encode(request))
+        response = await send_first_frame(
+            cluster.addresses["a"], BOOTSTRAP, peer_frames.encode(request)
+        )
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
-        welcome = await send_first_frame(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
+        welcome = await send_first_frame(
+            cluster.addresses["a"], PEER_HELLO, peer_frames.encode(hello)
+        )
 
         if is_secured:
             for kind, body in (response, welcome):
@@ -70,55 +71,56 @@ async def test_secured_node_rejects_peers_without_the_secret(
                 assert "--secret-file" in wire.decode_fault(body).message
         else:
             assert (response[0], welcome[0]) == (BOOTSTRAP_RESPONSE, PEER_WELCOME)
-        await world.register("b", "after")
+        await cluster.register("b", "after")
 
 
-async def test_node_with_a_lost_disk_rejoins_with_the_secret(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world))
-        await world.register("a", "before")
-        await world.up.pop("c").stop()
+async def test_node_with_a_lost_disk_rejoins_with_the_secret(
+    tmp_path: Path, secret_file: str
+) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(secret_file=secret_file)
+        await cluster.register("a", "before")
+        await cluster.stop("c")
         (tmp_path / "c").rename(tmp_path / "lost")
 
-        await world.start("c", **secret(world))
+        await cluster.launch("c", secret_file=secret_file)
 
-        await world.until_they_vote("abc")
-        await world.holds_all("c")
+        await cluster.wait_for_voters("abc")
+        await cluster.assert_has("c", "before")
 
 
-async def test_secret_does_not_allow_impersonating_a_member(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        started = secret(world)
-        await world.start("a", "b", "c", **started)
+async def test_secret_does_not_allow_impersonating_a_member(
+    tmp_path: Path, secret_file: str
+) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(secret_file=secret_file)
         keys = NodeKeys("", "c")
-        keys.use(read_cluster_secret(str(started["secret_file"])))
-        node = world.up["a"].node
+        keys.use(read_cluster_secret(secret_file))
+        node = cluster.up["a"].node
         nid = next(
-            member.nid for member in (await world.request("status")).members if member.name == "c"
+            member.nid for member in (await cluster.request("status")).members if member.name == "c"
         )
 
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")
         kind, body = await send_first_frame(
-            world.line["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
+            cluster.addresses["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
         )
 
         assert kind == wire.FAULT
         assert "does not match the key of node" in wire.decode_fault(body).message
-        await world.register("b", "after")
+        await cluster.register("b", "after")
 
 
-async def test_client_with_a_fingerprint_fails_over(
-    tmp_path: Path,
-) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world))
-        fingerprint = world.up["a"].node.fingerprint
-        address = f"{world.line['a']}#{fingerprint}"
+async def test_client_with_a_fingerprint_fails_over(tmp_path: Path, secret_file: str) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(secret_file=secret_file)
+        fingerprint = cluster.up["a"].node.fingerprint
+        address = f"{cluster.addresses['a']}#{fingerprint}"
         async with (
             waypost.connect(address, cache_dir=None) as registry,
             registry.register("web", port=8000),
         ):
-            await world.up.pop("a").stop()
+            await cluster.stop("a")
 
             response = await registry.resolve("web", consistency="linearizable")
 
@@ -126,13 +128,13 @@ async def test_client_with_a_fingerprint_fails_over(
 
 
 async def test_blocking_client_connects_with_a_fingerprint(
-    tmp_path: Path,
+    tmp_path: Path, secret_file: str
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world))
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(secret_file=secret_file)
 
         def use() -> int:
-            address = f"{world.line['b']}#{world.up['b'].node.fingerprint}"
+            address = f"{cluster.addresses['b']}#{cluster.up['b'].node.fingerprint}"
             with waypost.connect(address, cache_dir=None) as registry:
                 return len(registry.services().services)
 

@@ -5,21 +5,21 @@ from typing import Any
 
 import pytest
 
-from tests.system.etcd.world import until
-from tests.unit.server.cluster.nodes import scenario
-from waypost._server.cluster.peer_nodes import Cluster
+from tests.support.clusters import Cluster
+from tests.support.waiting import wait_until
+from waypost._server.cluster import peer_nodes
 
 
 async def test_every_member_reports_a_one_way_link_failure(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c")
-        await world.register("a", "i")
-        leader = (await world.request("status")).leader
-        src, dst = (world.up[name].node for name in "abc" if name != leader)
-        assert isinstance(src.peers, Cluster)
-        assert isinstance(dst.peers, Cluster)
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch()
+        await cluster.register("a", "i")
+        leader = (await cluster.request("status")).leader
+        src, dst = (cluster.up[name].node for name in "abc" if name != leader)
+        assert isinstance(src.peers, peer_nodes.Cluster)
+        assert isinstance(dst.peers, peer_nodes.Cluster)
         peers, blocked = src.peers.peers, dst.peers.peers.me.nid
         dial_options = peers.dial_options
 
@@ -29,17 +29,17 @@ async def test_every_member_reports_a_one_way_link_failure(
             return dial_options(nid)
 
         def reporting() -> int:
-            expected = (
-                f"Node {src.name} at {world.line[src.name]} cannot reach node {dst.name} at ",
-                f"Node {dst.name} at {world.line[dst.name]} cannot reach node {src.name} at ",
+            expected = tuple(
+                f"Node {one} at {cluster.addresses[one]} cannot reach node {other} at "
+                for one, other in ((src.name, dst.name), (dst.name, src.name))
             )
             return sum(
                 any(each.message.startswith(expected) for each in server.node.problems.current())
-                for server in world.up.values()
+                for server in cluster.up.values()
             )
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(peers, "dial_options", firewall)
             peers._links[blocked].abort()
-            await until(lambda: reporting() == 3)
-        await until(lambda: reporting() == 0)
+            await wait_until(lambda: reporting() == 3, "every member reports the link")
+        await wait_until(lambda: reporting() == 0, "no member reports the link")

@@ -1,13 +1,12 @@
 """A restarted member serves the state that it had applied, and recovers from an old disk image."""
 
-import asyncio
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.unit.server.cluster.nodes import World, scenario
+from tests.support.clusters import Cluster
+from tests.support.waiting import wait_until
 from waypost._protocol.versions import NEWEST
 from waypost._server import app
 from waypost._server.cluster.inspection import inspect_directory
@@ -17,16 +16,13 @@ from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost.model import Instance
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-async def replicate(world: World, instance_id: str) -> None:
-    await world.register("a", instance_id)
-    revision = world.up["a"].node.revision
-    await until(lambda: all(server.node.revision >= revision for server in world.up.values()))
+async def replicate(cluster: Cluster, instance_id: str) -> None:
+    await cluster.register("a", instance_id)
+    revision = cluster.up["a"].node.revision
+    await wait_until(
+        lambda: all(server.node.revision >= revision for server in cluster.up.values()),
+        "every node has applied the write",
+    )
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
@@ -34,37 +30,43 @@ async def test_member_restarted_alone_serves_its_last_state(
     tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc", engine=engine)
-        await replicate(world, "idle")
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(engine=engine)
+        await replicate(cluster, "idle")
         # A killed process leaves the files as they are, so they must not depend on a clean stop.
-        revision = world.up["b"].node.revision
-        await until(lambda: inspect_directory(tmp_path / "b").boot.hard.commit >= revision)
-        await replicate(world, "last")
-        await world.stop()
+        revision = cluster.up["b"].node.revision
+        await wait_until(
+            lambda: inspect_directory(tmp_path / "b").boot.hard.commit >= revision,
+            "b has stored its commit index",
+        )
+        await replicate(cluster, "last")
+        await cluster.stop()
 
         for name in "abc":
-            await world.start(name)
-            node = world.up[name].node
+            await cluster.launch(name)
+            node = cluster.up[name].node
             assert set(node.catalog.service("orders") or ()) == {"idle", "last"}
             assert node.age_ms == AGE_UNKNOWN_MS
-            await world.stop()
+            await cluster.stop()
 
 
 async def test_lagging_member_reports_no_catalog_problems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc")
-        registry, node = world.up["a"].registry, world.up["a"].node
-        await replicate(world, "first")
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch()
+        registry, node = cluster.up["a"].registry, cluster.up["a"].node
+        await replicate(cluster, "first")
         await registry.register(Instance("down", "i", "127.1.0.1", 1), ttl_ms=0)
         await registry.drain("down", "i", 0)
         kinds = {"ServiceDown", "CredentialEnding", "UpgradeUnfinished"}
         monkeypatch.setattr(cluster_version, "NEWEST", NEWEST + 1)
         monkeypatch.setattr(node.cluster_version, "_outdated", list)
         monkeypatch.setattr(node, "tokens_left_ms", lambda: {"ci": 1})
-        await until(lambda: kinds <= {each.kind for each in node.problems.current()})
+        await wait_until(
+            lambda: kinds <= {each.kind for each in node.problems.current()},
+            "the node reports the problems",
+        )
 
         monkeypatch.setattr(node.freshness, "age_ms", lambda: AGE_UNKNOWN_MS)
 
@@ -81,21 +83,21 @@ async def test_lagging_member_reports_no_catalog_problems(
 async def test_member_with_an_old_disk_image_recovers(
     engine: str, has_new_leader: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc", engine=engine)
-        await replicate(world, "old")
-        restored = next(name for name in "bc" if name != world.up["a"].node.leader)
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch(engine=engine)
+        await replicate(cluster, "old")
+        restored = next(name for name in "bc" if name != cluster.up["a"].node.leader)
         shutil.copytree(tmp_path / restored, tmp_path / "image")
-        await replicate(world, "new")
-        await world.up.pop(restored).stop()
+        await replicate(cluster, "new")
+        await cluster.stop(restored)
         shutil.rmtree(tmp_path / restored)
         (tmp_path / "image").rename(tmp_path / restored)
         if has_new_leader:  # The new leader does not know which entries the member acknowledged.
-            await world.request("transfer")
+            await cluster.request("transfer")
 
-        await world.start(restored, engine=engine)
+        await cluster.launch(restored, engine=engine)
 
-        node = world.up[restored].node
-        await until(lambda: node.is_ready()[0])
+        node = cluster.up[restored].node
+        await wait_until(lambda: node.is_ready()[0], "the restored member is ready")
         assert "new" in (node.catalog.service("orders") or ())
         assert has_new_leader or RECOVERING in caplog.messages

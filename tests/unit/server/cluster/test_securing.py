@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.server.cluster.nodes import scenario
+from tests.support.clusters import Cluster
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
@@ -34,14 +34,14 @@ async def try_unauthenticated(address: str) -> None:
 
 @pytest.mark.parametrize("names", ["a", "abc"])
 async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names: str) -> None:
-    async with scenario(tmp_path) as world:
+    async with Cluster(tmp_path) as cluster:
         file = tmp_path / "secret"
         file.write_text(generate_cluster_secret())
         unauthenticated_clients = [
-            asyncio.create_task(try_unauthenticated(world.line[n])) for n in names
+            asyncio.create_task(try_unauthenticated(cluster.addresses[n])) for n in names
         ]
-        members = {name: world.line[name] for name in names} if len(names) > 1 else {}
-        await world.start(
+        members = {name: cluster.addresses[name] for name in names} if len(names) > 1 else {}
+        await cluster.launch(
             *names, initial_cluster=members, secret_file=str(file), must_be_secured=True
         )
 
@@ -55,38 +55,38 @@ async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names:
 
 
 async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={})
-        await world.register("a", "before")
-        await world.stop()
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch("a", initial_cluster={})
+        await cluster.register("a", "before")
+        await cluster.stop()
 
         with pytest.raises(Invalid, match="--insecure"):
-            await world.start("a", must_be_secured=True)
+            await cluster.launch("a", must_be_secured=True, initial_cluster={})
 
-        await world.start("a", initial_cluster={})
-        await world.holds_all("a")
+        await cluster.launch("a", initial_cluster={})
+        await cluster.assert_has("a", "before")
 
 
 async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={})
-        node = world.up["a"].node
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch("a", initial_cluster={})
+        node = cluster.up["a"].node
         node.startup = node.startup._replace(waits_until_secured=True)
 
         with pytest.raises(Unavailable, match="until the registry is secured"):
-            await request_access(world.line["a"], ALLOW_INTRUDER)
+            await request_access(cluster.addresses["a"], ALLOW_INTRUDER)
 
         node.mark_secured()
-        state = await request_access(world.line["a"], ALLOW_INTRUDER)
+        state = await request_access(cluster.addresses["a"], ALLOW_INTRUDER)
         assert state.identities, "the request must succeed once the node stops waiting"
 
 
 async def test_restored_registry_stays_secured_and_keeps_given_secret(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={}, must_be_secured=True)
-        _, chunks = await world.up["a"].registry.backup("linearizable")
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch("a", initial_cluster={}, must_be_secured=True)
+        _, chunks = await cluster.up["a"].registry.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
         secret = (tmp_path / "a" / "keys" / "cluster-secret").read_text()
 
@@ -95,4 +95,4 @@ async def test_restored_registry_stays_secured_and_keeps_given_secret(
 
         secrets = [(tmp_path / name / "keys" / "cluster-secret").read_text() for name in "abc"]
         assert secrets[0] == secrets[1] != secrets[2]
-        await world.start("b", initial_cluster={}, must_be_secured=True)
+        await cluster.launch("b", initial_cluster={}, must_be_secured=True)

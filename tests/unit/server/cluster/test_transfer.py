@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.cluster.nodes import scenario
+from tests.support.clusters import Cluster
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster import membership
 from waypost._server.engine.member_engine import MemberEngine
@@ -22,12 +22,12 @@ async def test_transfer_waits_for_the_slow_disk_of_the_next_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "TRANSFER_STEP_S", 60.0)  # The test machine may be slow too.
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc")
-        await world.register("a", "first")
-        leader = (await world.request("status")).leader
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch()
+        await cluster.register("a", "first")
+        leader = (await cluster.request("status")).leader
         slow = "b" if leader == "a" else "a"
-        engine = world.up[slow].node.engine
+        engine = cluster.up[slow].node.engine
         syncing, synced = threading.Event(), threading.Event()
         assert isinstance(engine, MemberEngine)
         assert engine._disk is not None
@@ -38,20 +38,20 @@ async def test_transfer_waits_for_the_slow_disk_of_the_next_leader(
 
         engine._disk._queue.put(sync)
         await asyncio.to_thread(syncing.wait, 30)
-        await world.register(leader, "missing")
+        await cluster.register(leader, "missing")
         asyncio.get_running_loop().call_later(SYNC_S, synced.set)
 
-        assert (await world.request("transfer", slow)).leader == slow
+        assert (await cluster.request("transfer", slow)).leader == slow
 
 
 async def test_change_is_retried_only_after_a_certain_refusal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "RELEASE_S", 60.0)  # The test machine may be slow.
-    async with scenario(tmp_path) as world:
-        await world.start("a", initial_cluster={"a": world.line["a"]})
-        await world.register("a", "first")
-        engine = world.up["a"].node.engine
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch("a", initial_cluster={"a": cluster.addresses["a"]})
+        await cluster.register("a", "first")
+        engine = cluster.up["a"].node.engine
         assert isinstance(engine, MemberEngine)
         errors = [TimedOut("The outcome is unknown."), Unavailable("There would be no quorum.")]
         change = engine.change
@@ -64,8 +64,8 @@ async def test_change_is_retried_only_after_a_certain_refusal(
         monkeypatch.setattr(engine, "change", fail_first)
         request = ClusterRequest("switch", engine="paxos")
         with pytest.raises(TimedOut, match="outcome is unknown"):
-            await world.up["a"].registry.cluster(request)
-        assert (await world.up["a"].registry.cluster(request)).engine == "paxos"
+            await cluster.up["a"].registry.cluster(request)
+        assert (await cluster.up["a"].registry.cluster(request)).engine == "paxos"
 
 
 @pytest.mark.prove
@@ -73,12 +73,12 @@ async def test_change_after_an_election_waits_for_a_slow_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "RELEASE_S", 60.0)  # The test machine may be slow too.
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc")
-        await world.register("a", "first")
-        old = (await world.request("status")).leader
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch()
+        await cluster.register("a", "first")
+        old = (await cluster.request("status")).leader
         new, slow = (name for name in "abc" if name != old)
-        engine, synced = world.up[slow].node.engine, threading.Event()
+        engine, synced = cluster.up[slow].node.engine, threading.Event()
         assert isinstance(engine, MemberEngine)
         assert engine._disk is not None
 
@@ -86,8 +86,8 @@ async def test_change_after_an_election_waits_for_a_slow_member(
             synced.wait(30)
 
         engine._disk._queue.put(sync)
-        await world.up[old].registry.cluster(ClusterRequest("transfer", new))
+        await cluster.up[old].registry.cluster(ClusterRequest("transfer", new))
         asyncio.get_running_loop().call_later(SYNC_S, synced.set)
 
-        state = await world.up[new].registry.cluster(ClusterRequest("remove", old))
+        state = await cluster.up[new].registry.cluster(ClusterRequest("remove", old))
         assert {each.name for each in state.members if each.votes} == {new, slow}

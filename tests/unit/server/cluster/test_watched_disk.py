@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.etcd.world import Member, until
-from tests.unit.server.cluster.nodes import scenario
+from tests.support.clusters import Cluster
+from tests.support.nodes import running_server
+from tests.support.waiting import wait_until
 from waypost._server.cluster import watched_disk
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost.errors import ReadOnly
 
@@ -38,32 +39,35 @@ def replace_segment(root: Path) -> None:
 async def test_only_member_rejects_writes_and_keeps_its_data(
     tmp_path: Path, remove: Callable[[Path], None]
 ) -> None:
-    failures: list[BaseException] = []
-    config = NodeConfig(name="a", data_dir=str(tmp_path / "a"))
-    a = Member(await open_node(config, on_fatal=failures.append), failures)
-    try:
-        await a.register(1)
-        remove(tmp_path / "a")
+    async with running_server(NodeConfig(name="a", data_dir=str(tmp_path / "a"))) as server:
+        await server.register("orders", "o-1", host="127.1.0.1")
 
-        await until(lambda: "waypost snapshot save" in str(a.node.problems.critical()))
+        remove(tmp_path / "a")
+        await wait_until(
+            lambda: "waypost snapshot save" in str(server.node.problems.critical()),
+            "the node reports the lost file",
+        )
+
         with pytest.raises(ReadOnly):
-            await a.register(2)
-        await a.node.barrier()
-        assert (set(a.local()), failures) == ({"o-1"}, [])
-    finally:
-        await a.node.stop()
+            await server.register("orders", "o-2", host="127.1.0.1")
+        await server.node.barrier()
+        assert set(server.node.catalog.service("orders") or ()) == {"o-1"}
 
 
 @pytest.mark.prove
 async def test_member_of_a_cluster_stops(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start(*"abc")
-        await world.register("a", "before")
+    async with Cluster(tmp_path) as cluster:
+        await cluster.launch()
+        await cluster.register("a", "before")
         delete_segment(tmp_path / "a")
 
-        await until(lambda: "has failed" in str(world.up["a"].node.problems.critical()))
+        await wait_until(
+            lambda: "has failed" in str(cluster.up["a"].node.problems.critical()),
+            "the node has failed",
+        )
+        cluster.up["a"].fatal_errors.pop()
         assert "was deleted, moved or replaced" in caplog.text
-        await world.holds_all("b")
+        await cluster.assert_has("b", "before")
 
 
 def test_path_through_a_removed_directory_is_not_a_loss(
