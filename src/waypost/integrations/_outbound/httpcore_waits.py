@@ -40,8 +40,8 @@ class Sliced:
         if self._may_use_http2 or (side := current_side.get()) is None:
             self._inner.write(buffer, timeout)
         elif len(buffer) <= SENT_AT_ONCE_BYTES:
-            if side[1]:  # Don't send a hedge that has lost while it was connecting.
-                side[0].check(True)
+            if side.is_hedge:  # Don't send a hedge that has lost while it was connecting.
+                side.call.check(is_hedge=True)
             self._inner.write(buffer, timeout)
         else:
             try:

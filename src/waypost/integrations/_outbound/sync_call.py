@@ -15,6 +15,8 @@ from math import inf
 from time import monotonic, sleep
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
 from waypost.integrations._call_target import MISDIRECTED
@@ -45,8 +47,13 @@ class LostRace(BaseException):
     """
 
 
-Side = tuple["SyncCall[Any]", bool]
-"""A call that may be hedged, and whether the side is the hedge."""
+class Side(msgspec.Struct, frozen=True):
+    """The original request or the hedge of a call that may be hedged."""
+
+    call: "SyncCall[Any]"
+    is_hedge: bool
+
+
 current_side: Final[ContextVar[Side | None]] = ContextVar("waypost_side", default=None)
 
 
@@ -62,9 +69,8 @@ def wait(
     """
     if (side := current_side.get()) is None:
         return operation(argument, timeout_s)
-    call, is_hedge = side
     ends_s = inf if timeout_s is None else monotonic() + timeout_s
-    while (slice_s := call.check(is_hedge)) < (inf if timeout_s is None else timeout_s):
+    while (slice_s := side.call.check(side.is_hedge)) < (inf if timeout_s is None else timeout_s):
         try:
             return operation(argument, slice_s)
         except timeout_error:
@@ -105,7 +111,7 @@ class SyncCall(HedgedCall[_R]):
         token = None
         if self.may_hedge:
             self._looks_s, self._context = self.first_look_s(), copy_context()
-            token = current_side.set((self, False))
+            token = current_side.set(Side(self, is_hedge=False))
         try:
             response = self._run_attempts(self._begin_own(self.first()), self._first_limit_s)
         except (Exception, LostRace) as error:
@@ -207,7 +213,7 @@ class SyncCall(HedgedCall[_R]):
             self.release(started, "abandoned")
 
     def _run_hedge(self, started: StartedCall) -> None:
-        current_side.set((self, True))
+        current_side.set(Side(self, is_hedge=True))
         try:
             self._hedge_result.append(self._run_attempts(started, self.limit_s(), True))
         except (Exception, LostRace) as error:  # noqa: BLE001

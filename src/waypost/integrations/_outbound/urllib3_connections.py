@@ -101,8 +101,8 @@ class _InstanceConnection(_Base):
         if len(data) > SENT_AT_ONCE_BYTES and hasattr(self.sock, "send"):  # pyOpenSSL has none.
             send_all(self.sock, data, self.timeout)
             return
-        if side[1]:  # Don't send a hedge that has lost while it was connecting.
-            side[0].check(True)
+        if side.is_hedge:  # Don't send a hedge that has lost while it was connecting.
+            side.call.check(is_hedge=True)
         super().send(data)
 
     def getresponse(self) -> Any:
@@ -151,8 +151,8 @@ class _Reader(io.RawIOBase):
             return int(self._sock.recv_into(buffer))
         size = wait(self._receive, buffer, self._timeout_s, TimeoutError)
         self._sock.settimeout(self._timeout_s)
-        if not side[1]:  # Don't hedge a long download that is making progress.
-            side[0].waits_since_s = monotonic()
+        if not side.is_hedge:  # Don't hedge a long download that is making progress.
+            side.call.waits_since_s = monotonic()
         return size
 
     def _receive(self, buffer: Any, timeout_s: float | None) -> int:

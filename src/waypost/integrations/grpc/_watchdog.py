@@ -66,7 +66,7 @@ class _Watchdog:
 
 def _check(side: Side, handle: Any) -> float:
     """Check one side of a call, and return the time until its next check."""
-    call, is_hedge = side
+    call, is_hedge = side.call, side.is_hedge
     try:
         return call.check(is_hedge)
     except LostRace:
