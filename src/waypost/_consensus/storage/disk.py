@@ -26,9 +26,9 @@ from waypost._consensus.storage.files import (
     open_file,
     read_at,
     sync_file,
-    try_lock,
     write_at,
 )
+from waypost._file_locks import try_lock
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")

@@ -22,12 +22,9 @@ if sys.platform == "win32":
     import msvcrt
     from ctypes import wintypes
 
-    # The numbers are from the documentation of CreateFileW and LockFile.
+    # The numbers are from the documentation of CreateFileW.
     _READ, _WRITE, _SHARE_ALL, _BACKUP_SEMANTICS = 0x80000000, 0x40000000, 7, 0x02000000
     _DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, 0: 3, os.O_CREAT: 4}
-    _LOCK_VIOLATION: Final = 33
-    _LOCKED_OFFSET: Final = 1 << 20
-    """The byte that is locked. It lies beyond the content, because it cannot be read."""
     _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
     _create_file = _kernel.CreateFileW
     _create_file.restype = wintypes.HANDLE
@@ -56,15 +53,6 @@ if sys.platform == "win32":
         """
         return open_file(path, os.O_RDWR)
 
-    def try_lock(file: File, *, is_shared: bool = False) -> bool:  # noqa: ARG001
-        """Lock a file until it is closed. Return False if it is locked already."""
-        handle = wintypes.HANDLE(msvcrt.get_osfhandle(file))
-        if _kernel.LockFile(handle, _LOCKED_OFFSET, 0, 1, 0):
-            return True
-        if ctypes.get_last_error() != _LOCK_VIOLATION:
-            raise ctypes.WinError(ctypes.get_last_error())
-        return False
-
     def _read(file: File, size: int, offset: int) -> bytes:
         os.lseek(file, offset, os.SEEK_SET)
         return os.read(file, size)
@@ -87,14 +75,6 @@ else:
     def open_directory(path: str | Path) -> File:
         """Open a directory for ``sync_file``."""
         return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-
-    def try_lock(file: File, *, is_shared: bool = False) -> bool:
-        """Lock a file until it is closed. Return False if it has a conflicting lock."""
-        try:
-            fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
 
     _read = os.pread
 

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from waypost._consensus.storage.disk import LOCK_NAME, lock_holder
-from waypost._consensus.storage.files import File, open_file, read_at, try_lock
+from waypost._consensus.storage.files import File, open_file, read_at
+from waypost._file_locks import try_lock
 
 
 class ReadOnlyDisk:

@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.forks import running_uwsgi
-from waypost.integrations._inbound.byte_locks import ByteLock
+from waypost._file_locks import ByteLock
 
 log = logging.getLogger("waypost.integrations")
 

@@ -66,9 +66,8 @@ class _Watchdog:
 
 def _check(side: Side, handle: Any) -> float:
     """Check one side of a call, and return the time until its next check."""
-    call, is_hedge = side.call, side.is_hedge
     try:
-        return call.check(is_hedge)
+        return side.call.check(side.is_hedge)
     except LostRace:
         cancel(handle, "Another attempt has won.")
         return _IDLE_S

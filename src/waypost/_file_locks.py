@@ -1,4 +1,4 @@
-"""Shared and exclusive locks on single bytes of a file, which end when their process does.
+"""Shared and exclusive locks on a file or on single bytes of it, which end with their process.
 
 Windows differs from POSIX: its locks nest instead of replacing each other, and they block reads and
 writes. This module therefore releases a lock before it takes another one on the same byte. Lock
@@ -16,6 +16,8 @@ if sys.platform == "win32":
     _FAIL_IMMEDIATELY: Final = 1
     _EXCLUSIVE: Final = 2
     _LOCK_VIOLATION: Final = 33
+    _WHOLE_FILE: Final = 1 << 20
+    """The byte that represents the whole file. It lies beyond the content, which stays readable."""
     _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
 
     class _Overlapped(ctypes.Structure):
@@ -33,6 +35,11 @@ if sys.platform == "win32":
             raise ctypes.WinError(number)
         return False
 
+    def try_lock(file: int, *, is_shared: bool = False) -> bool:
+        """Lock a file until it is closed. Return False if it has a conflicting lock."""
+        kind = 0 if is_shared else _EXCLUSIVE
+        return _call("LockFileEx", file, _WHOLE_FILE, kind | _FAIL_IMMEDIATELY)
+
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
         return _call("LockFileEx", file, byte, is_exclusive * (_EXCLUSIVE | _FAIL_IMMEDIATELY))
 
@@ -41,6 +48,14 @@ if sys.platform == "win32":
 
 else:
     import fcntl
+
+    def try_lock(file: int, *, is_shared: bool = False) -> bool:
+        """Lock a file until it is closed. Return False if it has a conflicting lock."""
+        try:
+            fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
 
     def _lock(file: int, byte: int, is_exclusive: bool) -> bool:
         try:
@@ -55,6 +70,8 @@ else:
 
 
 class ByteLock:
+    """A lock on one byte. Unlike the lock of ``try_lock``, a forked child does not inherit it."""
+
     def __init__(self, file: int, byte: int) -> None:
         self._file, self._byte = file, byte
         self._is_exclusive: bool | None = None
