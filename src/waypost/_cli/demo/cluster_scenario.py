@@ -117,19 +117,15 @@ class _ClusterScenario:
         )
         service = registry.service(SERVICE, "round_robin")
         self._traffic = Traffic(service)
-        self._traffic.start()
-        showing = asyncio.create_task(self._screen.show(self._traffic, self._writes))
         try:
-            await self._share()
-            await self._kill_the_leader()
-            for engine in ("paxos", "raft"):
-                await self._switch(engine)
-            await self._replace_a_lost_disk()
-            await self._account()
+            async with self._traffic.running(self._screen.show(self._traffic, self._writes)):
+                await self._share()
+                await self._kill_the_leader()
+                for engine in ("paxos", "raft"):
+                    await self._switch(engine)
+                await self._replace_a_lost_disk()
+                await self._account()
         finally:
-            showing.cancel()
-            await asyncio.wait([showing])
-            await self._traffic.stop()
             await self._writer.stop()
             await self._watcher.stop()
 

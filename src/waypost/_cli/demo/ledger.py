@@ -123,4 +123,4 @@ def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection
         f"{missing} missing": missing,
         "out of order": revisions != sorted(revisions),
     }
-    return ", ".join(words for words, is_so in violations.items() if is_so)
+    return ", ".join(text for text, is_violated in violations.items() if is_violated)

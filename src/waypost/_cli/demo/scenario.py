@@ -103,18 +103,12 @@ class _Scenario:
         await asyncio.gather(*(self._add_provider(f"hello-{n}") for n in (1, 2)))
         self._service = registry.service(SERVICE, POLICY)
         self._traffic = Traffic(self._service)
-        self._traffic.start()
-        showing = asyncio.create_task(self._screen.show(self._traffic))
-        try:
+        async with self._traffic.running(self._screen.show(self._traffic)):
             await self._share()
             await self._kill_a_provider()
             await self._kill_the_registry()
             await self._drain_a_provider()
             await self._roll_out_a_faulty_version()
-        finally:
-            showing.cancel()
-            await asyncio.wait([showing])
-            await self._traffic.stop()
 
     async def _share(self) -> None:
         await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")

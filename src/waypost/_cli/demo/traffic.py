@@ -7,6 +7,8 @@ another instance.
 import asyncio
 import time
 from collections import Counter
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import asynccontextmanager
 from typing import Final
 
 import httpx2
@@ -47,15 +49,23 @@ class Traffic:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._samples: list[Sample] = []
-        self._callers: list[asyncio.Task[None]] = []
 
-    def start(self) -> None:
-        self._callers = [asyncio.create_task(self._call_on()) for _ in range(WORKERS)]
+    @asynccontextmanager
+    async def running(self, display: Coroutine[None, None, None]) -> AsyncGenerator[None]:
+        """Run the calls and their display, and finally raise the error of any task that failed.
 
-    async def stop(self) -> None:
-        for caller in self._callers:
-            caller.cancel()
-        await asyncio.gather(*self._callers, return_exceptions=True)
+        Without that error, a demo whose calls have stopped would report that no call failed.
+        """
+        tasks = [asyncio.create_task(self._call_on()) for _ in range(WORKERS)]
+        tasks.append(asyncio.create_task(display))
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            for result in await asyncio.gather(*tasks, return_exceptions=True):
+                if isinstance(result, Exception):
+                    raise result
 
     def since(self, began: float, until: float = float("inf")) -> list[Sample]:
         """Return the completed calls that started between ``began`` and ``until``, newest first."""
