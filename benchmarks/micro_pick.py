@@ -18,7 +18,7 @@ from random import Random
 
 import msgspec
 
-from waypost.balance import POLICIES, Pool
+from waypost._balance import POLICIES, ServicePool
 from waypost.model import Instance, Record
 
 SIZES = (10, 1_000, 10_000)
@@ -57,13 +57,13 @@ def with_weight(record: Record, weight: float) -> Record:
     return msgspec.structs.replace(record, instance=instance)
 
 
-def busy_pool(policy: str, n: int) -> Pool:
+def busy_pool(policy: str, n: int) -> ServicePool:
     """Return a pool in a typical busy state, with varied latencies and calls in flight.
 
     The largest pool also has ejected instances, load weights and a zone that spills over.
     """
     rng = Random(1)
-    pool = Pool(
+    pool = ServicePool(
         policy, random=rng.random, clock=time.perf_counter_ns, zone="a" if n == SIZES[-1] else ""
     )
     pool.replace(records(n))

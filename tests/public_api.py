@@ -17,8 +17,9 @@ MODULES = ("balance", "errors", "model", "simple", "testing", "testing.plugin")
 PROTOCOL_METHODS = ("__enter__", "__aenter__", "__await__", "__next__", "__anext__")
 RETURNED_ONLY = {
     *("Connector", "Registry", "PendingRegistration", "Registration", "Service", "ServiceCall"),
-    *("Watch", "BlockingRegistry", "BlockingRegistration", "BlockingService", "BlockingCall"),
-    *("BlockingWatch", "TemporaryRegistry", "AsyncTemporaryRegistry", "Clock", "AsyncClock"),
+    *("Endpoint", "Watch", "BlockingRegistry", "BlockingRegistration", "BlockingService"),
+    *("BlockingCall", "BlockingWatch", "TemporaryRegistry", "AsyncTemporaryRegistry", "Clock"),
+    "AsyncClock",
 }
 """Users never instantiate these classes, so their constructors are not public."""
 

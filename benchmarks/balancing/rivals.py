@@ -7,7 +7,7 @@ from operator import attrgetter
 from statistics import median
 
 from benchmarks.balancing.world import World
-from waypost.balance import Outcome
+from waypost._balance import Outcome
 
 
 class LeastRequest:

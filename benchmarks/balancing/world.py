@@ -14,8 +14,8 @@ from math import inf
 from random import Random
 from typing import NamedTuple, Protocol
 
-from waypost.balance import Endpoint, Outcome, Pool
-from waypost.balance.load_weights import REPORT_S, LoadWeights
+from waypost._balance import Outcome, ServicePool, TrackedEndpoint
+from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost.model import Instance, LoadReport, Record
 
 WORKERS = 4
@@ -100,7 +100,7 @@ class World:
         self.rejected = 0
         """The number of requests that were rejected after the warm-up. They are not retried."""
         self.servers = [Server(n, setting, self._requests) for n in range(setting.servers)]
-        self.weighed: list[Pool] = []
+        self.weighed: list[ServicePool] = []
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
     def run(self, make: Callable[["World"], Client]) -> list[float]:
@@ -156,10 +156,14 @@ class World:
 
 class Ours:
     def __init__(self, world: World, policy: str, *, is_weighed: bool = False) -> None:
-        self._pool = Pool(policy, random=world.rng.random, clock=lambda: int(world.now * 1e9))
+        self._pool = ServicePool(
+            policy, random=world.rng.random, clock=lambda: int(world.now * 1e9)
+        )
         instances = (Instance("s", str(n), "h", 1) for n in range(len(world.servers)))
         self._pool.replace(Record(each, "passing", 0, "", False, "", 1) for each in instances)
-        self._endpoints: list[Endpoint] = sorted(self._pool.endpoints, key=lambda e: int(e.id))
+        self._endpoints: list[TrackedEndpoint] = sorted(
+            self._pool.endpoints, key=lambda e: int(e.id)
+        )
         if is_weighed:
             world.weighed.append(self._pool)
 

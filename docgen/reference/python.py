@@ -76,7 +76,7 @@ PAGES = {
     ),
     "balance": Page(
         "Load balancer",
-        "The balancer without any I/O, for building your own integration.",
+        "The interface of your own policy, and a balancer for your own integration.",
         modules="balance",
     ),
 }

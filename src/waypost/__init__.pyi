@@ -1,3 +1,4 @@
+from waypost._balance import Candidate, Choice, PolicyName
 from waypost._client.blocking import (
     BlockingCall,
     BlockingRegistration,
@@ -29,7 +30,6 @@ from waypost._protocol.wire import (
     ServiceSummary,
     SiteStatus,
 )
-from waypost.balance import Candidate, Choice, PolicyName
 from waypost.errors import (
     CorruptData,
     Denied,

@@ -26,6 +26,15 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
+from waypost._balance import (
+    DEFAULT_POLICY,
+    AffinityKey,
+    Outcome,
+    PolicyFunction,
+    PolicyName,
+    TrackedEndpoint,
+)
+from waypost._balance.policy_names import validate_policy
 from waypost._client.blocking import (
     BlockingRegistration,
     BlockingService,
@@ -40,8 +49,6 @@ from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
-from waypost.balance import DEFAULT_POLICY, AffinityKey, Endpoint, Outcome, PolicyName
-from waypost.balance.policy_names import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balancer import (
@@ -162,7 +169,7 @@ class ServiceRegistry:
         self._client = connect(
             self.address or None, timeout=timeout, cache_dir=None if embedded else "auto"
         ).blocking()
-        self._views: dict[tuple[str, str], BlockingService] = {}
+        self._views: dict[tuple[str, PolicyName | PolicyFunction], BlockingService] = {}
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
 
@@ -258,14 +265,18 @@ class ServiceRegistry:
                     self._client.deregister(name, instance.id)
 
     def get_service(
-        self, name: str, policy: PolicyName = DEFAULT_POLICY, *, key: AffinityKey | None = None
+        self,
+        name: str,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        *,
+        key: AffinityKey | None = None,
     ) -> str | None:
         """Pick one provider of a service.
 
         Args:
             name: The service name.
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin" or "weighted".
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
             key: The key for the "affinity" policy. Equal keys get the same provider.
 
         Returns:
@@ -297,7 +308,9 @@ class ServiceRegistry:
         """
         return list(dict.fromkeys(map(url_of, self._view(name).instances)))
 
-    def _view(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> BlockingService:
+    def _view(
+        self, name: str, policy: PolicyName | PolicyFunction = DEFAULT_POLICY
+    ) -> BlockingService:
         """Return the live view of a service, creating it on first use."""
         with self._lock:
             view = self._views.get((name, policy))
@@ -482,7 +495,7 @@ class _Choice(NamedTuple):
 
     registry: ServiceRegistry
     service: LiveService
-    endpoint: Endpoint
+    endpoint: TrackedEndpoint
     is_ambiguous: bool
     """Whether a provider of another service has the same scheme, host and port."""
     key: AffinityKey | None
@@ -526,7 +539,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     def headers(self) -> HeaderItems:
         return self._headers.raw
 
-    def first(self) -> Endpoint:
+    def first(self) -> TrackedEndpoint:
         if self.version in ("", self._chosen.instance.version):
             return self._chosen
         if endpoint := self._replacement(super().first()):
@@ -536,7 +549,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             "version and cannot be redirected safely. Call the service by name instead."
         )
 
-    def send(self, endpoint: Endpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
         url = self._url
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
@@ -576,10 +589,10 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._rejection = rejection = self._library.ConnectError(why)
         return rejection
 
-    def _untried(self) -> Endpoint | None:
+    def _untried(self) -> TrackedEndpoint | None:
         return self._replacement(super()._untried())
 
-    def _replacement(self, endpoint: Endpoint | None) -> Endpoint | None:
+    def _replacement(self, endpoint: TrackedEndpoint | None) -> TrackedEndpoint | None:
         """Return the endpoint if it may receive the request instead of the chosen provider."""
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
         is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
@@ -608,7 +621,7 @@ class ServiceConsumer:
         name: "str | ServiceRegistry | None" = None,
         registry: ServiceRegistry | None = None,
         *,
-        policy: PolicyName = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
     ) -> None:
         """Create a consumer.
 
@@ -619,7 +632,7 @@ class ServiceConsumer:
             registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``close``
                 closes.
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin" or "weighted".
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
 
         Raises:
             Invalid: The service name or the policy is invalid.
@@ -632,7 +645,7 @@ class ServiceConsumer:
         self.name = name
         self._given = registry
         self._registry = registry or ServiceRegistry()
-        self._policy: PolicyName = policy
+        self._policy: PolicyName | PolicyFunction = policy
         self._chosen: dict[str, _Choice] = {}
         # Disable hedging, because these clients cannot interrupt an attempt that has lost.
         self._router = router_of(Balancer(hedge=math.inf))

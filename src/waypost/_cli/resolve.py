@@ -6,6 +6,8 @@ from typing import Any
 import click
 
 import waypost
+from waypost._balance import DEFAULT_POLICY, POLICIES, PolicyName, ServicePool
+from waypost._balance.refusal import why_none
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, duration, pair, parse_local_time
@@ -13,9 +15,8 @@ from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.static_instances import is_static
-from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool, RoutingRule
-from waypost.balance.refusal import why_none
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 
@@ -107,7 +108,9 @@ async def resolve(
             f"{result.age:.0f} s ago."
         )
     if one and records:
-        pool = Pool(policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
+        pool = ServicePool(
+            policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name
+        )
         has_versions = len({each.instance.version for each in records}) > 1
         pool.replace(records, rule=await _rule_of(registry, name) if has_versions else None)
         records = (pool.pick().record,)

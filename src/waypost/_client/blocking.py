@@ -17,6 +17,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
+from waypost._balance import DEFAULT_POLICY, AffinityKey, PolicyFunction, PolicyName
 from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
 from waypost._client.desired_state import RegistrationState
@@ -29,7 +30,6 @@ from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, c
 from waypost._client.service import LiveService, StartedCall, outcome_of_block
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.mcp_a2a.keys import Description
-from waypost.balance import DEFAULT_POLICY, AffinityKey, PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Change, Health, Instance, Record, Revision, ServiceName, Source
 
@@ -107,7 +107,7 @@ class BlockingService(_Living[LiveService]):
         return self._wrapped().name
 
     @property
-    def policy(self) -> PolicyName:
+    def policy(self) -> PolicyName | PolicyFunction:
         """The load-balancing policy that picks instances."""
         return self._wrapped().policy
 
@@ -416,7 +416,7 @@ class BlockingRegistry:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -434,7 +434,7 @@ class BlockingRegistry:
         Args:
             name: The service name, such as "orders" or "team-a/orders".
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin" or "weighted".
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from waypost._balance import PolicyFunction, PolicyName
+from waypost._balance.policy_names import validate_policy
 from waypost._client.arguments import query_of
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
@@ -30,8 +32,6 @@ from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
-from waypost.balance import PolicyName
-from waypost.balance.policy_names import validate_policy
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import (
     Instance,
@@ -108,7 +108,7 @@ class ClientCore:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName,
+        policy: PolicyName | PolicyFunction,
         *,
         tags: Sequence[str] = (),
         zone: str = "",

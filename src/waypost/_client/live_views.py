@@ -24,6 +24,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from waypost._balance.explanation import Choice
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
@@ -41,7 +42,6 @@ from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
-from waypost.balance.explanation import Choice
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source
 

@@ -13,6 +13,8 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
+from waypost._balance.load_weights import REPORT_S
 from waypost._client.arguments import (
     CONSISTENCIES,
     query_of,
@@ -50,8 +52,6 @@ from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.versions import V3
 from waypost._protocol.wire import ServiceSummary
-from waypost.balance import DEFAULT_POLICY, PolicyName
-from waypost.balance.load_weights import REPORT_S
 from waypost.errors import Rejected, Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
@@ -684,7 +684,7 @@ class Registry:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -702,7 +702,7 @@ class Registry:
         Args:
             name: The service name, such as "orders" or "team-a/orders".
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin" or "weighted".
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -3,7 +3,7 @@
 A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
 counted and timed, and the policy learns from their outcomes.
 
-The client loop updates the view while other threads use it, so updates to the ``Pool`` take a lock.
+The client loop updates the view while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
 """
 
@@ -19,6 +19,14 @@ from weakref import WeakSet
 
 import msgspec
 
+from waypost._balance import (
+    AffinityKey,
+    Outcome,
+    PolicyFunction,
+    PolicyName,
+    ServicePool,
+    TrackedEndpoint,
+)
 from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
@@ -27,7 +35,6 @@ from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FAILED, FIRST_ATTEMPTS_MAX, OVERDUE, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
 from waypost._protocol.traffic import bucket_of
-from waypost.balance import AffinityKey, Endpoint, Outcome, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
 
@@ -67,7 +74,7 @@ class Service:
         return self._live.name
 
     @property
-    def policy(self) -> PolicyName:
+    def policy(self) -> PolicyName | PolicyFunction:
         """The load-balancing policy that picks instances."""
         return self._live.policy
 
@@ -160,7 +167,7 @@ class LiveService:
         self,
         live_view: LiveView,
         query: Query,
-        policy: PolicyName,
+        policy: PolicyName | PolicyFunction,
         *,
         client_loop: ClientLoop,
         random: Callable[[], float],
@@ -200,8 +207,8 @@ class LiveService:
         """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
         self.in_flight = 0
         """The number of calls in flight, including those to instances that have been removed."""
-        self.policy: PolicyName = policy
-        self.pool = Pool(
+        self.policy: PolicyName | PolicyFunction = policy
+        self.pool = ServicePool(
             policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
         )
         self.pool.on_ejected = self._log_ejection
@@ -268,7 +275,7 @@ class LiveService:
         self._has_caught_up, self._pauses.used_at = self.is_ready, time()
 
     def begin(
-        self, endpoint: Endpoint, is_pinned: bool = False, is_timed: bool = True
+        self, endpoint: TrackedEndpoint, is_pinned: bool = False, is_timed: bool = True
     ) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
@@ -376,7 +383,7 @@ class LiveService:
         with self._lock:
             self.pool.weigh(weights)
 
-    def _log_ejection(self, endpoint: Endpoint) -> None:
+    def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
         outcome = endpoint.why or f"ejected because {endpoint.why_ejected}"
         log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
 
@@ -399,7 +406,7 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     """A call in flight."""
 
     service: LiveService
-    endpoint: Endpoint
+    endpoint: TrackedEndpoint
     began_ns: int
     instance: Instance
     """The instance as it was registered when the call began."""

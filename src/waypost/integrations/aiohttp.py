@@ -21,8 +21,8 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
 from yarl import URL
 
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost._protocol.addresses import Address
-from waypost.balance import Endpoint, Outcome
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
@@ -174,7 +174,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         method = self._request.method
         return CallRequest(method, url.raw_path, url.raw_query_string, headers, bytes_of(body))
 
-    async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
             return await self._send_within(endpoint, limit_s)
         # Copy the request for every attempt after the first, because a hedged attempt runs while
@@ -209,7 +209,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             await _read_ahead(response)
         return response
 
-    async def _send_within(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
+    async def _send_within(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
         limit = asyncio.timeout(limit_s)
         try:
             async with limit:

@@ -22,6 +22,7 @@ from typing import Any, Final, Unpack
 
 import httpx2
 
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.core import SWEEP_S
 from waypost._client.extras import missing_integration
 from waypost._client.service import LiveService, StartedCall
@@ -38,7 +39,6 @@ from waypost._protocol.mcp_a2a.mcp_messages import (
     message_in,
     offering_message_in,
 )
-from waypost.balance import Endpoint, Outcome
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.httpx_transports import (
@@ -263,12 +263,16 @@ class _McpCall(AsyncHttpxCall):
         if self._replica is not None:
             self.may_hedge = False  # Another replica's "not found" would win the race.
 
-    def first(self) -> Endpoint:
+    def first(self) -> TrackedEndpoint:
         return self._replica or super().first()
 
     def another(
-        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
-    ) -> Endpoint | None:
+        self,
+        outcome: Outcome,
+        otherwise: TrackedEndpoint | None = None,
+        *,
+        is_timeout: bool = False,
+    ) -> TrackedEndpoint | None:
         if self._has_session:
             return None
         # A replica that is merely busy, or that closed an idle connection, still has the state.
@@ -280,23 +284,23 @@ class _McpCall(AsyncHttpxCall):
             return None
         return super().another(outcome, otherwise, is_timeout=is_timeout)
 
-    def _untried(self) -> Endpoint | None:
+    def _untried(self) -> TrackedEndpoint | None:
         return None if self._stays else super()._untried()
 
     def outcome_of(self, response: Any) -> Outcome:
         return "client_error" if _is_method_error(response) else super().outcome_of(response)
 
-    def after_response(self, started: StartedCall, response: Any) -> Endpoint | None:
+    def after_response(self, started: StartedCall, response: Any) -> TrackedEndpoint | None:
         if _is_method_error(response):
             self.end(started, "client_error")
             return None
         return super().after_response(started, response)
 
-    def _host_header(self, host: str, endpoint: Endpoint) -> str:
+    def _host_header(self, host: str, endpoint: TrackedEndpoint) -> str:
         instance = endpoint.instance
         return join_host_port(instance.host if host == "address" else host, instance.port)
 
-    def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
+    def addressed(self, endpoint: TrackedEndpoint, limit_s: float) -> tuple[Any, Any]:
         pool, sent = super().addressed(endpoint, limit_s)
         if self._host != "name":
             sent.headers["host"] = self._host_header(self._host, endpoint)
@@ -310,7 +314,7 @@ class _McpCall(AsyncHttpxCall):
         """
         return not response.headers.get("content-type", "").startswith("text/event-stream")
 
-    async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         affinity, message = self._known.affinity, self._message
         if message.method and message.id is not None and not self._has_session:
             affinity.note(handle("request", message.id), endpoint)  # A cancellation may follow.
@@ -348,7 +352,7 @@ class _McpCall(AsyncHttpxCall):
             )
         return response
 
-    async def _send_with_accepted_host(self, endpoint: Endpoint, limit_s: float) -> Any:
+    async def _send_with_accepted_host(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         host = self._known.host
         untried = [other for other in _HOSTS if other != host]
         while True:

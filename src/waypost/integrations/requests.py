@@ -16,7 +16,7 @@ import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import Retry, exceptions
 
-from waypost.balance import Endpoint
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
@@ -191,7 +191,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         self.needs_tls = (request.url or "").startswith("https:")
         super().__init__(router, route, request.method or "", target, request.headers, request.body)
 
-    def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
         options: dict[str, Any] = {
             **self._options,
             "timeout": self.prepare(endpoint.record.instance, self._options["timeout"], limit_s),

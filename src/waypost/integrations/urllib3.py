@@ -15,7 +15,7 @@ import urllib3
 from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout
 from urllib3.poolmanager import PoolKey
 
-from waypost.balance import Endpoint
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._options import check_options
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
@@ -186,7 +186,7 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
             pool.router, pool.route, method, url, options["headers"], options.get("body")
         )
 
-    def send(self, endpoint: Endpoint, limit_s: float) -> BaseHTTPResponse:
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
         named, instance = self._pool, endpoint.record.instance
         pools = named.instance_pools.of(self.route.service, endpoint, named.host)
         if (pool := pools.get(named.scheme)) is None:

@@ -48,7 +48,6 @@ __all__ = [
     "Instance",
     "InstanceId",
     "LoadReport",
-    "Query",
     "Record",
     "Revision",
     "ServiceName",

@@ -15,7 +15,7 @@ from random import Random
 import msgspec
 
 from tests.unit.balance.records import record
-from waypost.balance import Endpoint, Pool
+from waypost._balance import ServicePool, TrackedEndpoint
 
 SECOND = 1_000_000_000
 FAILS_WITHIN_NS = 1_000_000
@@ -34,7 +34,7 @@ class Instance:
         self.workers = workers
         self.is_failing = False
         self.failure_rate = 0.0
-        self.waiting: deque[tuple[Pool, Endpoint, int]] = deque()
+        self.waiting: deque[tuple[ServicePool, TrackedEndpoint, int]] = deque()
 
 
 class World:
@@ -51,7 +51,7 @@ class World:
         self._events_count = 0
         self._records = [record(name) for name in instances]
         self._pools = [
-            Pool(policy, random=Random(f"{seed}.{i}").random, clock=lambda: self.now_ns)
+            ServicePool(policy, random=Random(f"{seed}.{i}").random, clock=lambda: self.now_ns)
             for i in range(consumers)
         ]
         for pool in self._pools:
@@ -102,7 +102,9 @@ class World:
         else:
             instance.waiting.append((pool, endpoint, began_ns))
 
-    def _serve(self, instance: Instance, pool: Pool, endpoint: Endpoint, began_ns: int) -> None:
+    def _serve(
+        self, instance: Instance, pool: ServicePool, endpoint: TrackedEndpoint, began_ns: int
+    ) -> None:
         instance.workers -= 1
 
         def served() -> None:
@@ -114,7 +116,9 @@ class World:
 
         self._after(self._rng.expovariate(1 / instance.work_ns), served)
 
-    def _end(self, pool: Pool, endpoint: Endpoint, began_ns: int, *, ok: bool) -> None:
+    def _end(
+        self, pool: ServicePool, endpoint: TrackedEndpoint, began_ns: int, *, ok: bool
+    ) -> None:
         elapsed_ns = self.now_ns - began_ns
         pool.finish(endpoint, elapsed_ns, "success" if ok else "failed_after_sending")
         self.calls.append(Call(endpoint.id, began_ns, elapsed_ns, ok))

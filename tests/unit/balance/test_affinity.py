@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost.balance import Endpoint, Outcome, PolicyName, Pool, RoutingRule, affinity
+from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
+from waypost._protocol.routing import RoutingRule
 from waypost.errors import Invalid
 from waypost.model import Record
 
@@ -21,7 +22,9 @@ class Consumer:
 
     def __init__(self, records: list[Record], rule: RoutingRule | None = None, zone: str = ""):
         self.now_ns, self.gap_ns = 0, SECOND
-        self.pool = Pool("affinity", random=Random(1).random, clock=lambda: self.now_ns, zone=zone)
+        self.pool = ServicePool(
+            "affinity", random=Random(1).random, clock=lambda: self.now_ns, zone=zone
+        )
         self.pool.replace(records, rule=rule)
 
     def call(self, key: object, outcome: Outcome = "success") -> str:
@@ -170,7 +173,7 @@ def test_a_pick_by_key_is_not_explained_by_an_earlier_comparison() -> None:
 
 def test_a_key_requires_the_affinity_policy() -> None:
     with pytest.raises(Invalid, match="policy='affinity'"):
-        Pool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
+        ServicePool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
 
 
 def simulate(
@@ -182,11 +185,11 @@ def simulate(
     """
     rng, now_ns = Random(1), 0
     keys = rng.choices(range(10_000), [(k + 1) ** -0.8 for k in range(10_000)], k=calls)
-    pools = [Pool(policy, random=rng.random, clock=lambda: now_ns) for _ in range(consumers)]
+    pools = [ServicePool(policy, random=rng.random, clock=lambda: now_ns) for _ in range(consumers)]
     for pool in pools:
         pool.replace(replicas(16))
     caches = {each.id: OrderedDict[int, None]() for each in pools[0].endpoints}
-    running: list[tuple[int, int, Pool, Endpoint, int]] = []
+    running: list[tuple[int, int, ServicePool, TrackedEndpoint, int]] = []
     served, hits = Counter[str](), 0
     for number, key in enumerate(keys):
         pool = pools[number % consumers]

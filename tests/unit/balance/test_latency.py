@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost.balance import Endpoint
-from waypost.balance.latency import PENALTY, SLOWEST, TAU_NS, USUAL_STEP, Latency
+from waypost._balance import TrackedEndpoint
+from waypost._balance.latency import PENALTY, SLOWEST, TAU_NS, USUAL_STEP, Latency
 
 MS = 1_000_000
 SECOND = 1_000 * MS
@@ -26,7 +26,7 @@ class Bench:
     def __init__(self, n: int) -> None:
         self.clock = Clock()
         self.latency = Latency(self.clock)
-        self.endpoints = tuple(Endpoint(record(f"i{i:05}")) for i in range(n))
+        self.endpoints = tuple(TrackedEndpoint(record(f"i{i:05}")) for i in range(n))
         self.latency.replace(self.endpoints)
 
     def after(self, ns: int) -> "Bench":
@@ -160,7 +160,7 @@ def test_a_newcomer_is_taken_to_be_as_usual() -> None:
     for which in (0, 1, 0, 1):
         bench.after(10 * MS).observe(which, 40 * MS)
 
-    newcomer = Endpoint(record("new"))
+    newcomer = TrackedEndpoint(record("new"))
     bench.latency.replace((*bench.endpoints, newcomer))
 
     assert newcomer.cost == pytest.approx(bench.endpoints[0].cost, rel=0.05)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost.balance import Pool
+from waypost._balance import ServicePool
 
 
 def every_pair(n: int) -> list[float]:
@@ -16,8 +16,8 @@ def every_pair(n: int) -> list[float]:
     return [(k + 0.5) / pairs for k in range(pairs)]
 
 
-def pool_of(n: int, rolls: list[float]) -> Pool:
-    pool = Pool("least_response_time", random=cycle(rolls).__next__, clock=lambda: 0)
+def pool_of(n: int, rolls: list[float]) -> ServicePool:
+    pool = ServicePool("least_response_time", random=cycle(rolls).__next__, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(n)])
     return pool
 
@@ -59,7 +59,7 @@ def test_a_single_one_is_picked() -> None:
 
 
 def test_fastest_instance_gets_at_most_twice_its_fair_share() -> None:
-    pool = Pool("least_response_time", random=Random(1).random, clock=lambda: 0)
+    pool = ServicePool("least_response_time", random=Random(1).random, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(20)])
     pool.endpoints[7].cost = 1e-9
 

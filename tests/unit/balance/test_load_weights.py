@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from benchmarks.balancing import world
 from benchmarks.balancing.__main__ import p99_ms, rejected_percent
-from waypost.balance.load_weights import LIGHTEST, LoadWeights
+from waypost._balance.load_weights import LIGHTEST, LoadWeights
 from waypost.model import LoadReport
 
 

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from benchmarks import micro_pick
-from waypost.balance import POLICIES
+from waypost._balance import POLICIES
 
 
 def test_piped_it_prints_json(

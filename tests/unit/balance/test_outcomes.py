@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.balance.records import record
 from tests.unit.balance.test_shares import in_zone
-from waypost.balance import POLICIES, Endpoint, Outcome, Pool
+from waypost._balance import POLICIES, Outcome, ServicePool, TrackedEndpoint
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
 Respond = Callable[[str], tuple[Outcome, float]]
@@ -24,13 +24,15 @@ class Callers:
         self, policy: str, names: str = "abc", threads: int = 8, seed: int = 1, zone: str = ""
     ) -> None:
         self.now_ns, self._threads = 0, threads
-        self.pool = Pool(policy, random=Random(seed).random, clock=lambda: self.now_ns, zone=zone)
+        self.pool = ServicePool(
+            policy, random=Random(seed).random, clock=lambda: self.now_ns, zone=zone
+        )
         self.pool.replace(map(record, names))
-        self.ejected: list[Endpoint] = []
+        self.ejected: list[TrackedEndpoint] = []
         self.pool.on_ejected = self.ejected.append
 
     def run(self, calls: int, respond: Respond) -> Counter[str]:
-        picks, running = Counter[str](), list[tuple[int, int, Endpoint, int, Outcome]]()
+        picks, running = Counter[str](), list[tuple[int, int, TrackedEndpoint, int, Outcome]]()
         for number in range(calls):
             self.pool.start(endpoint := self.pool.pick())
             picks[endpoint.id] += 1

@@ -7,20 +7,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost.balance import DEFAULT_POLICY, POLICIES, Endpoint, Pool
+from waypost._balance import DEFAULT_POLICY, POLICIES, ServicePool, TrackedEndpoint
 from waypost.errors import Invalid, NoInstance
 from waypost.model import HEALTHS, Record, resolvable
 
 EVERY_POLICY = pytest.mark.parametrize("policy", POLICIES)
 
 
-def pool_of(policy: str, records: list[Record], *, service: str = "orders") -> Pool:
-    pool = Pool(policy, random=Random(5).random, clock=lambda: 0, service=service)
+def pool_of(policy: str, records: list[Record], *, service: str = "orders") -> ServicePool:
+    pool = ServicePool(policy, random=Random(5).random, clock=lambda: 0, service=service)
     pool.replace(records)
     return pool
 
 
-def refusal(pool: Pool) -> str:
+def refusal(pool: ServicePool) -> str:
     with pytest.raises(NoInstance) as caught:
         pool.pick()
     with pytest.raises(NoInstance) as caught_again:
@@ -42,7 +42,7 @@ def test_the_four_policies_are_there_by_name() -> None:
 
 def test_an_unknown_policy_is_refused_with_those_that_are_known() -> None:
     with pytest.raises(Invalid) as caught:
-        Pool("fastest", random=lambda: 0.0, clock=lambda: 0)
+        ServicePool("fastest", random=lambda: 0.0, clock=lambda: 0)
 
     assert caught.value.field == "policy"
     assert "'fastest'" in caught.value.message
@@ -169,7 +169,7 @@ def test_a_new_life_under_an_old_id_is_judged_afresh() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_newcomer_takes_its_fair_share_of_a_burst(seed: int) -> None:
-    pool = Pool("least_response_time", random=Random(seed).random, clock=lambda: 0)
+    pool = ServicePool("least_response_time", random=Random(seed).random, clock=lambda: 0)
     names = [f"i{i:02}" for i in range(20)]
     pool.replace([record(name) for name in names])
     for endpoint in pool.endpoints:
@@ -217,7 +217,7 @@ def test_a_pick_beside_a_change_in_another_thread_sees_one_set_or_the_other(poli
 @given(st.data())
 def test_open_calls_are_counted_exactly(data: st.DataObject) -> None:
     pool = pool_of("least_response_time", [record(f"i{i}") for i in range(4)])
-    open_calls: list[Endpoint] = []
+    open_calls: list[TrackedEndpoint] = []
 
     for _ in range(data.draw(st.integers(0, 40))):
         match data.draw(st.sampled_from(["start", "finish", "abandon", "replace"])):
@@ -266,7 +266,7 @@ def test_a_call_that_was_never_made_teaches_nothing() -> None:
 
 
 def test_a_pool_that_was_told_nothing_has_nothing() -> None:
-    pool = Pool("random", random=lambda: 0.0, clock=lambda: 0)
+    pool = ServicePool("random", random=lambda: 0.0, clock=lambda: 0)
 
     assert refusal(pool).startswith("No instance of this service is registered. Start a provider")
 
@@ -316,7 +316,7 @@ def test_it_picks_again_when_instances_are_back(policy: str) -> None:
 
 
 def test_empty_pool_reports_instances_that_filters_excluded() -> None:
-    pool = Pool("random", random=lambda: 0.5, clock=lambda: 0, service="orders")
+    pool = ServicePool("random", random=lambda: 0.5, clock=lambda: 0, service="orders")
     pool.replace([], excluded=2)
 
     assert refusal(pool).startswith("No instance of orders matches the filters (2 registered).")

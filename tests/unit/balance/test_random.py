@@ -4,14 +4,14 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost.balance import Pool
+from waypost._balance import ServicePool
 
 CHI_SQUARE_19 = 43.8  # exceeded by chance once in a thousand, at 19 degrees of freedom
 CHI_SQUARE_24 = 51.2
 
 
-def pool_of(n: int, seed: int) -> Pool:
-    pool = Pool("random", random=Random(seed).random, clock=lambda: 0)
+def pool_of(n: int, seed: int) -> ServicePool:
+    pool = ServicePool("random", random=Random(seed).random, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(n)])
     return pool
 
@@ -52,7 +52,7 @@ def test_a_retry_is_as_likely_to_go_to_any_that_was_not_tried(seed: int) -> None
 
 
 def test_weights_are_ignored_but_for_zero() -> None:
-    pool = Pool("random", random=Random(1).random, clock=lambda: 0)
+    pool = ServicePool("random", random=Random(1).random, clock=lambda: 0)
     pool.replace([record("a", weight=1), record("b", weight=9), record("c", weight=0)])
 
     picks = Counter(pool.pick().id for _ in range(10_000))
@@ -63,7 +63,7 @@ def test_weights_are_ignored_but_for_zero() -> None:
 
 def test_chance_just_below_one_picks_the_last() -> None:
     for n in (1, 2, 3, 1_000):
-        pool = Pool("random", random=lambda: 1 - 2**-53, clock=lambda: 0)
+        pool = ServicePool("random", random=lambda: 1 - 2**-53, clock=lambda: 0)
         pool.replace([record(f"i{i:04}") for i in range(n)])
 
         assert pool.pick() is pool.endpoints[-1]

@@ -4,14 +4,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost.balance import Pool
+from waypost._balance import ServicePool
 
 IDS = [f"i{i:02}" for i in range(12)]
 SETS = st.sets(st.sampled_from(IDS), min_size=1)
 
 
-def pool_of(ids: set[str], seed: int = 0) -> Pool:
-    pool = Pool("round_robin", random=Random(seed).random, clock=lambda: 0)
+def pool_of(ids: set[str], seed: int = 0) -> ServicePool:
+    pool = ServicePool("round_robin", random=Random(seed).random, clock=lambda: 0)
     pool.replace([record(i) for i in ids])
     return pool
 

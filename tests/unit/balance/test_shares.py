@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.balance.records import record
-from waypost.balance import POLICIES, Pool
+from waypost._balance import POLICIES, ServicePool
 from waypost.model import Health, Record
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
@@ -18,7 +18,9 @@ MS = 1_000_000
 class Consumer:
     def __init__(self, policy: str, names: str, **options: object) -> None:
         self.now_ns = 0
-        self.pool = Pool(policy, random=Random(1).random, clock=lambda: self.now_ns, **options)
+        self.pool = ServicePool(
+            policy, random=Random(1).random, clock=lambda: self.now_ns, **options
+        )
         self.pool.replace(map(record, names))
 
     def call(

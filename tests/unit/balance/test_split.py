@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from waypost.balance import POLICIES, Endpoint, Outcome, PolicyName, Pool, Rollout, RoutingRule
+from waypost._balance import POLICIES, Outcome, PolicyName, ServicePool, TrackedEndpoint
+from waypost._protocol.routing import Rollout, RoutingRule
 from waypost.errors import NoInstance
 from waypost.model import Record
 
@@ -16,7 +17,7 @@ SPLIT = RoutingRule({"old": 80, "new": 20})
 ROLLOUT = RoutingRule(SPLIT.shares, rollout=Rollout("new", {"old": 100}, (20, 100), 1_000))
 MS = 1_000_000
 
-Behavior = Callable[[Endpoint], tuple[int, Outcome]]
+Behavior = Callable[[TrackedEndpoint], tuple[int, Outcome]]
 
 
 def fleet(**counts: int) -> list[Record]:
@@ -32,7 +33,9 @@ class Consumer:
         self, records: list[Record], rule: RoutingRule | None, policy: PolicyName, zone: str = ""
     ) -> None:
         self.now_ns = 0
-        self.pool = Pool(policy, random=Random(1).random, clock=lambda: self.now_ns, zone=zone)
+        self.pool = ServicePool(
+            policy, random=Random(1).random, clock=lambda: self.now_ns, zone=zone
+        )
         self.pool.replace(records, rule=rule)
 
     def call(self, count: int, behavior: Behavior = lambda _: (MS, "success")) -> Counter[str]:
@@ -75,7 +78,7 @@ def test_the_policy_chooses_within_the_version() -> None:
 def test_processes_that_make_one_call_are_unbiased() -> None:
     rng, records, calls = Random(1), fleet(old=1, new=1), Counter[str]()
     for _ in range(1_000):
-        pool = Pool("random", random=rng.random, clock=lambda: 0)
+        pool = ServicePool("random", random=rng.random, clock=lambda: 0)
         pool.replace(records, rule=SPLIT)
         calls[pool.pick().id] += 1
 

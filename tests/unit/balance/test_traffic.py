@@ -113,4 +113,4 @@ def test_failures_that_befall_everybody_unbalance_nobody(seed: int) -> None:
 @pytest.fixture
 def no_ejection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Show what the policies do by themselves."""
-    monkeypatch.setattr("waypost.balance.outliers.eject", lambda *_: None)
+    monkeypatch.setattr("waypost._balance.outliers.eject", lambda *_: None)

@@ -7,15 +7,15 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
-from waypost.balance import Pool
-from waypost.balance.weighted import SLOTS_MAX, lay_out, slots_of
+from waypost._balance import ServicePool
+from waypost._balance.weighted import SLOTS_MAX, lay_out, slots_of
 
 SMALL = st.lists(st.integers(1, 30), min_size=1, max_size=30)
 ANY = st.lists(st.floats(1e-3, 65_535), min_size=1, max_size=40)
 
 
-def pool_of(weights: dict[str, float | None], seed: int = 0) -> Pool:
-    pool = Pool("weighted", random=Random(seed).random, clock=lambda: 0)
+def pool_of(weights: dict[str, float | None], seed: int = 0) -> ServicePool:
+    pool = ServicePool("weighted", random=Random(seed).random, clock=lambda: 0)
     pool.replace([record(i, weight=weight) for i, weight in weights.items()])
     return pool
 

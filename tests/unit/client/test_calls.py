@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
+from waypost._balance import DEFAULT_POLICY, POLICIES
 from waypost._client.live_views import LiveView
 from waypost._client.service import LiveService, outcome_of_block
 from waypost._client.thread import ClientLoop
-from waypost.balance import DEFAULT_POLICY, POLICIES
 from waypost.model import Query
 
 MS = 1_000_000

@@ -5,12 +5,14 @@ import copy
 import logging
 import socket
 import time
+from collections.abc import Sequence
 
 import pytest
 
 import waypost
 from tests.unit.integrations.callers import caller
 from tests.unit.integrations.replicas import replicas, until
+from waypost.balance import Endpoint
 from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/"
@@ -171,3 +173,16 @@ async def test_aiohttp_raises_its_own_error_and_the_next_call_is_unaffected() ->
 
         assert (await call("POST", URL)).status == 200
         assert len(there.requests) == 7
+
+
+async def test_policy_function_picks_every_attempt() -> None:
+    def lowest_port(endpoints: Sequence[Endpoint]) -> Endpoint:
+        return min(endpoints, key=lambda each: each.instance.port)
+
+    async with (
+        replicas("503") as there,
+        caller("aiohttp", there.balancer(policy=lowest_port)) as call,
+    ):
+        assert (await call("GET", URL)).status == 200
+
+    assert there.requests == sorted(there.ports)[:2]

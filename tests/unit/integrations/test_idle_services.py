@@ -11,11 +11,11 @@ import waypost
 from tests.unit.integrations.callers import CALLERS, caller
 from tests.unit.integrations.replicas import replicas
 from tests.unit.test_simple import App
+from waypost._balance import pool
 from waypost._client.blocking import current_core
 from waypost._client.core import SWEEP_S, ClientCore
 from waypost._client.service import EMPTY_IDLE_S, IDLE_S
 from waypost._client.thread import client_loop_of
-from waypost.balance import pool
 from waypost.integrations._outbound import balanced_call, instance_pools
 from waypost.testing import TemporaryRegistry, registry
 

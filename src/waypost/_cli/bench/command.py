@@ -15,6 +15,7 @@ from typing import Any, Final
 import click
 import msgspec
 
+from waypost._balance import POLICIES, PolicyName, ServicePool
 from waypost._cli import exits, output
 from waypost._cli.bench.load import (
     BenchConnection,
@@ -34,7 +35,6 @@ from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._server.runtime.event_loop import new_event_loop
-from waypost.balance import POLICIES, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
@@ -193,7 +193,7 @@ def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> No
         Record(_instance("bench-pick", n), "passing", 0, "", False, "", 1) for n in range(instances)
     ]
     for policy in policies or sorted(POLICIES):
-        pool = Pool(policy, random=random, clock=time.perf_counter_ns)
+        pool = ServicePool(policy, random=random, clock=time.perf_counter_ns)
         pool.replace(records)
         # Each sample is the duration of 1,000 picks in seconds, which is numerically equal to the
         # duration of one pick in milliseconds.

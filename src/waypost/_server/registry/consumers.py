@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
+from waypost._balance.explanation import Choice
 from waypost._protocol.diagnostics import TrafficFigures
 from waypost._server.catalog.state import Applied, Catalog
-from waypost.balance.explanation import Choice
 from waypost.errors import Invalid
 from waypost.model import ServiceName
 

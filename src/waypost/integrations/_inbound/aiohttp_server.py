@@ -5,7 +5,7 @@ from typing import Any
 
 from aiohttp import web
 
-from waypost.balance.outcome import outcome_of_status
+from waypost._balance.outcome import outcome_of_status
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (

@@ -12,8 +12,8 @@ import os
 from math import log1p
 from time import monotonic
 
+from waypost._balance.outcome import Outcome
 from waypost._client.os_threads import OsLock
-from waypost.balance.outcome import Outcome
 from waypost.model import LoadReport
 
 

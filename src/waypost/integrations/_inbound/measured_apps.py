@@ -12,8 +12,8 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+from waypost._balance.outcome import outcome_of_status
 from waypost._client.host_names import is_ip_address
-from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (

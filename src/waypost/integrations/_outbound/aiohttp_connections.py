@@ -11,7 +11,7 @@ from typing import Any, Final
 from aiohttp import ClientRequest, ClientResponse, ClientTimeout
 from aiohttp.connector import Connection
 
-from waypost.balance import Endpoint, Pool
+from waypost._balance import ServicePool, TrackedEndpoint
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.reuse import Reuse, reuse_of
 
@@ -35,8 +35,8 @@ class Attempt:
     def __init__(
         self,
         request: ClientRequest,
-        pool: Pool,
-        endpoint: Endpoint,
+        pool: ServicePool,
+        endpoint: TrackedEndpoint,
         connect_s: float,
         note_total: Callable[[float], None],
     ) -> None:

@@ -6,7 +6,7 @@ from contextvars import copy_context
 from time import monotonic
 from typing import Any, TypeVar, cast
 
-from waypost.balance import Endpoint
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._call_target import MISDIRECTED
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
@@ -27,7 +27,7 @@ class AsyncCall(HedgedCall[_R]):
     _has_hedge_won = False
 
     @abstractmethod
-    async def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> _R: ...
 
     async def discard(self, response: _R) -> None:  # noqa: ARG002
         return
@@ -61,7 +61,9 @@ class AsyncCall(HedgedCall[_R]):
         if total_s < HEDGE_S_MIN / READ_SHARE and self.may_hedge and self._hedge is None:
             self._timer.add(self._check, self.first_look_s())
 
-    async def _run_attempts(self, endpoint: Endpoint, limit_s: float, is_hedge: bool = False) -> _R:
+    async def _run_attempts(
+        self, endpoint: TrackedEndpoint, limit_s: float, is_hedge: bool = False
+    ) -> _R:
         while True:
             started = self.begin(endpoint)
             if not is_hedge:
@@ -98,7 +100,7 @@ class AsyncCall(HedgedCall[_R]):
         if self._waiter is None or self._has_hedge_won:
             return
         if self._hedge is None:
-            if isinstance(due := self.look(), Endpoint):
+            if isinstance(due := self.look(), TrackedEndpoint):
                 self._hedge = asyncio.create_task(
                     self._run_attempts(due, self.limit_s(), True), context=self._context
                 )

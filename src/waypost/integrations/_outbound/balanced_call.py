@@ -18,12 +18,12 @@ from math import inf
 from time import monotonic, monotonic_ns
 from typing import Any, Final, Generic, TypeVar
 
+from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
+from waypost._balance.outcome import outcome_of_status
+from waypost._balance.pool import KNOWN_S
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import PIN_HEADER
-from waypost.balance import AffinityKey, Endpoint, Outcome
-from waypost.balance.outcome import outcome_of_status
-from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
 from waypost.integrations._call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost.integrations._outbound.balancer import CallRouter
@@ -176,7 +176,7 @@ class BalancedCall(ABC, Generic[_R]):
     def name_of(self, error: BaseException) -> str:
         return type(error).__name__
 
-    def first(self) -> Endpoint:
+    def first(self) -> TrackedEndpoint:
         service = self.route.service
         try:
             if self.needs_tls and (avoided := self.route.tls_picker.avoided(service.pool)):
@@ -212,7 +212,7 @@ class BalancedCall(ABC, Generic[_R]):
             min(self.router.attempt_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S
         )
 
-    def begin(self, endpoint: Endpoint) -> StartedCall:
+    def begin(self, endpoint: TrackedEndpoint) -> StartedCall:
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is None:
@@ -257,7 +257,7 @@ class BalancedCall(ABC, Generic[_R]):
             f"{instance.id}, or add a hook for that name to the server."
         )
 
-    def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
+    def after_response(self, started: StartedCall, response: _R) -> TrackedEndpoint | None:
         """Record the response of an attempt, and decide whether to retry.
 
         Return the instance for the next attempt, or None if the response is final.
@@ -299,7 +299,7 @@ class BalancedCall(ABC, Generic[_R]):
             service.count(started, outcome, int(now_s * 1e9) - started.began_ns)
         return None
 
-    def after_error(self, started: StartedCall, error: BaseException) -> Endpoint | None:
+    def after_error(self, started: StartedCall, error: BaseException) -> TrackedEndpoint | None:
         """Record the exception that an attempt raised, and decide whether to retry.
 
         Return the instance for the next attempt, or None if the error is final.
@@ -332,7 +332,7 @@ class BalancedCall(ABC, Generic[_R]):
             )
         return endpoint
 
-    def after_catching_up(self) -> Endpoint | None:
+    def after_catching_up(self) -> TrackedEndpoint | None:
         """Return an instance that has appeared since ``may_be_outdated`` was set, if any."""
         return self._untried() if monotonic() + _SHORTEST_S < self.ends_s else None
 
@@ -353,8 +353,12 @@ class BalancedCall(ABC, Generic[_R]):
             del error, last  # The traceback refers to this frame, which would create a cycle.
 
     def another(
-        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
-    ) -> Endpoint | None:
+        self,
+        outcome: Outcome,
+        otherwise: TrackedEndpoint | None = None,
+        *,
+        is_timeout: bool = False,
+    ) -> TrackedEndpoint | None:
         """Return the instance for another attempt, or None if the call must not be retried."""
         is_sent = outcome != "failed_before_sending"
         self._unsent += not is_sent
@@ -388,7 +392,7 @@ class BalancedCall(ABC, Generic[_R]):
         endpoint = self.route.service.pool.find(self.tried[-1])
         return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
 
-    def _untried(self) -> Endpoint | None:
+    def _untried(self) -> TrackedEndpoint | None:
         pool = self.route.service.pool
         avoided = self.route.tls_picker.avoided(pool) if self.needs_tls else frozenset[str]()
         tried = list(self.tried)

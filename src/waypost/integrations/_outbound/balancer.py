@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from fnmatch import translate
 from typing import Any, Final
 
+from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
+from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._client.blocking import BlockingRegistry, current_core
 from waypost._client.connect import ADDRESS_VARIABLE, connect
 from waypost._client.core import ClientCore
@@ -14,8 +16,6 @@ from waypost._client.forks import after_fork
 from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
-from waypost.balance import DEFAULT_POLICY, PolicyName
-from waypost.balance.policy_names import validate_keyed, validate_policy
 from waypost.errors import Invalid
 from waypost.integrations._outbound.call_request import KeyFunction
 from waypost.integrations._outbound.route import Route
@@ -37,7 +37,7 @@ class Balancer:
         self,
         registry: str | Registry | BlockingRegistry | None = None,
         *,
-        policy: PolicyName = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
         key: str | KeyFunction | None = None,
         max_attempts: int = 3,
         attempt_timeout: float | None = None,
@@ -57,7 +57,7 @@ class Balancer:
             registry: A client, or the address or connection string of a registry. Defaults to
                 ``$WAYPOST``.
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin" or "weighted".
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
             key: The source of each call's key for the "affinity" policy. It is the name of a header
                 or of gRPC metadata, or a function that takes a ``CallRequest`` and returns a
                 string, bytes, an integer or None. Calls without a key are balanced normally.
@@ -127,7 +127,7 @@ class Balancer:
         )
 
 
-def _validate_key(policy: PolicyName, key: object) -> None:
+def _validate_key(policy: PolicyName | PolicyFunction, key: object) -> None:
     if key is not None:
         validate_keyed(policy)
     if policy == "affinity" and not (callable(key) or (key and isinstance(key, str))):

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from waypost.balance.explanation import Choice
+from waypost._balance.explanation import Choice
 
 log = logging.getLogger("waypost.integrations")
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from waypost.balance import AffinityKey
+from waypost._balance import AffinityKey
 
 
 class CallRequest(msgspec.Struct, frozen=True):

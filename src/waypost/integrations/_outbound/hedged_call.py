@@ -16,8 +16,8 @@ from math import inf
 from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
 
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.service import StartedCall
-from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.balanced_call import BalancedCall
 from waypost.integrations._outbound.route import HEDGE_S_MIN
 
@@ -50,7 +50,7 @@ class HedgedCall(BalancedCall[_R]):
     """The current attempt of the original side."""
     _winner_ns = 0
     """The response time of the hedge's last attempt."""
-    _winner: Endpoint
+    _winner: TrackedEndpoint
 
     def first_look_s(self) -> float:
         """Return the time before which ``look`` has no effect."""
@@ -60,7 +60,7 @@ class HedgedCall(BalancedCall[_R]):
             return min(self._began_s + wait_s, self._last_resort_s())
         return self._began_s + wait_s
 
-    def look(self) -> Endpoint | float:
+    def look(self) -> TrackedEndpoint | float:
         """Return the instance for a hedge if one is due, or else the time to look again."""
         now_s = monotonic()
         delay_s = self.router.hedge_s or (self.route.hedge_s if self.is_read else inf)

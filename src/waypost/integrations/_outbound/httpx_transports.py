@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
-from waypost.balance import Endpoint, Outcome
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import BalancedCall, shorter
@@ -303,7 +303,7 @@ class _HttpxCall(BalancedCall[Any]):
         error: Exception = self.library.ConnectError(why, request=self.request)
         return error
 
-    def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
+    def addressed(self, endpoint: TrackedEndpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
         request, name = self.request, self._name
         pool = self.transport.pools.of(self.route.service, endpoint, name)
@@ -341,7 +341,7 @@ class _HttpxCall(BalancedCall[Any]):
 
 
 class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
-    def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
         response = pool.handle_request(sent)
         if not self.reads_ahead(response):
@@ -358,7 +358,7 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
 
 
 class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
-    async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
         if pool.needs_lookup:
             lookup_limit_s.set(self.lookup_s)

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final, Generic, TypeVar
 
+from waypost._balance import TrackedEndpoint
 from waypost._client.service import LiveService
-from waypost.balance import Endpoint
 from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
 
@@ -28,13 +28,13 @@ class InstancePools(Generic[_P]):
 
     def __init__(self, make: Callable[[Instance], _P]) -> None:
         self._make = make
-        self._pools: dict[tuple[LiveService, Endpoint, str, str, int, bool], _P] = {}
-        self._latest: dict[tuple[Endpoint, str], tuple[Instance, _P]] = {}
+        self._pools: dict[tuple[LiveService, TrackedEndpoint, str, str, int, bool], _P] = {}
+        self._latest: dict[tuple[TrackedEndpoint, str], tuple[Instance, _P]] = {}
         """The pool for each endpoint's current registration, which is cheaper to look up."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
 
-    def of(self, service: LiveService, endpoint: Endpoint, name: str = "") -> _P:
+    def of(self, service: LiveService, endpoint: TrackedEndpoint, name: str = "") -> _P:
         instance = endpoint.record.instance
         latest = self._latest.get((endpoint, name))
         if latest is not None and latest[0] is instance:
@@ -60,6 +60,6 @@ class InstancePools(Generic[_P]):
         return list(pools.values())
 
 
-def _has_left(service: LiveService, endpoint: Endpoint) -> bool:
+def _has_left(service: LiveService, endpoint: TrackedEndpoint) -> bool:
     is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
     return is_gone and not endpoint.in_flight

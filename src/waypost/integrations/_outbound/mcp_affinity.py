@@ -4,9 +4,9 @@ from collections import OrderedDict, defaultdict
 from time import monotonic
 from typing import Final
 
+from waypost._balance import TrackedEndpoint
 from waypost._client.service import LiveService
 from waypost._protocol.mcp_a2a.mcp_messages import Handle, HandleKind
-from waypost.balance import Endpoint
 
 HANDLES_MAX: Final = 10_000
 """The maximum number of handles of each kind. The least recently used handle is evicted first.
@@ -27,12 +27,14 @@ class Affinity:
     def __init__(self, service: LiveService) -> None:
         self.service = service
         # Each kind has its own limit, so that a flood of event ids cannot evict a task.
-        self._kinds = defaultdict[HandleKind, OrderedDict[int, tuple[Endpoint, float]]](OrderedDict)
+        self._kinds = defaultdict[HandleKind, OrderedDict[int, tuple[TrackedEndpoint, float]]](
+            OrderedDict
+        )
 
     def __contains__(self, handle: Handle) -> bool:
         return handle[1] in self._kinds[handle[0]]
 
-    def note(self, handle: Handle, replica: Endpoint) -> None:
+    def note(self, handle: Handle, replica: TrackedEndpoint) -> None:
         kind, key = handle
         known = self._kinds[kind]
         known[key] = replica, monotonic()
@@ -45,7 +47,7 @@ class Affinity:
     def forget(self, handle: Handle) -> None:
         self._kinds[handle[0]].pop(handle[1], None)
 
-    def find(self, handle: Handle) -> Endpoint | None:
+    def find(self, handle: Handle) -> TrackedEndpoint | None:
         """Return the replica of a handle, or None if the handle is unknown or the replica gone."""
         entry = self._kinds[handle[0]].get(handle[1])
         if entry is None or not self._may_serve(*entry):
@@ -59,7 +61,7 @@ class Affinity:
         if not any(self._may_serve(*entry) for entry in entries):
             self.service.holders.discard(self)
 
-    def _may_serve(self, replica: Endpoint, used_s: float) -> bool:
+    def _may_serve(self, replica: TrackedEndpoint, used_s: float) -> bool:
         if (current := self.service.pool.find(replica.id)) is not None:
             return current is replica
         return replica.record.health == "draining" and monotonic() < used_s + DRAINED_S

@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
+from waypost._balance import Outcome
 from waypost._client.service import StartedCall
-from waypost.balance import Outcome
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 

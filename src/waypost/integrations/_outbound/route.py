@@ -12,9 +12,9 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from waypost._balance import Outcome
 from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import client_loop_of
-from waypost.balance import Outcome
 from waypost.errors import WaypostError
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from waypost._balance import TrackedEndpoint
 from waypost._client.service import StartedCall
-from waypost.balance import Endpoint
 from waypost.integrations._call_target import MISDIRECTED
 from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
 
@@ -102,7 +102,7 @@ class SyncCall(HedgedCall[_R]):
     _is_over = False
 
     @abstractmethod
-    def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> _R: ...
 
     def discard(self, response: _R) -> None:  # noqa: ARG002
         return
@@ -129,7 +129,7 @@ class SyncCall(HedgedCall[_R]):
             if self._report is not None:
                 self.finish()
 
-    def _begin_own(self, endpoint: Endpoint) -> StartedCall:
+    def _begin_own(self, endpoint: TrackedEndpoint) -> StartedCall:
         self._own = started = self.begin(endpoint)
         self.waits_since_s = monotonic()
         return started
@@ -179,7 +179,7 @@ class SyncCall(HedgedCall[_R]):
         if self._hedge is None:
             if now_s < self._looks_s:
                 return self._looks_s - now_s
-            if isinstance(due := self.look(), Endpoint):
+            if isinstance(due := self.look(), TrackedEndpoint):
                 self._begin_hedge(due)
             else:
                 self._looks_s = due
@@ -195,7 +195,7 @@ class SyncCall(HedgedCall[_R]):
         self._has_hedge_won |= any(map(self.hedge_wins, self._hedge_result))
         return self._has_hedge_won
 
-    def _begin_hedge(self, endpoint: Endpoint) -> None:
+    def _begin_hedge(self, endpoint: TrackedEndpoint) -> None:
         self._hedge_result: list[_R | BaseException] = []
         """The hedge's result, once there is one. The thread that removes it owns it."""
         started = self._context.run(self.begin, endpoint)

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
-from waypost.balance import Endpoint
-from waypost.balance.pool import Pool
+from waypost._balance import TrackedEndpoint
+from waypost._balance.pool import ServicePool
 from waypost.model import Instance
 
 TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
@@ -34,10 +34,10 @@ class TlsPicker:
     """Steers the calls that require TLS while a service is moving to TLS."""
 
     def __init__(self) -> None:
-        self._cached: tuple[tuple[Endpoint, ...], frozenset[str]] = (), frozenset()
+        self._cached: tuple[tuple[TrackedEndpoint, ...], frozenset[str]] = (), frozenset()
         """The pool's endpoints, and the ids of those that do not declare TLS."""
 
-    def avoided(self, pool: Pool) -> frozenset[str]:
+    def avoided(self, pool: ServicePool) -> frozenset[str]:
         """Return the ids of the instances that do not declare TLS, unless no instance does.
 
         An instance that declares nothing may still accept TLS, so it remains a last resort.

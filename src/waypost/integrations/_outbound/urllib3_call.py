@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
-from waypost.balance import Outcome
+from waypost._balance import Outcome
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter

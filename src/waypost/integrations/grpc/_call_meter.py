@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import grpc
 
-from waypost.balance.outcome import Outcome, outcome_of_grpc_code
+from waypost._balance.outcome import Outcome, outcome_of_grpc_code
 from waypost.integrations._inbound.load_meter import LoadMeter
 
 ORCA_KEY: Final = "endpoint-load-metrics"

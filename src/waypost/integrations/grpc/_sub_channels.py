@@ -11,10 +11,10 @@ from typing import Any, Final
 import grpc
 from grpc import StatusCode
 
+from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
-from waypost.balance import Endpoint, Outcome
-from waypost.balance.outcome import outcome_of_grpc_code
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
@@ -156,7 +156,7 @@ class NamedMethod:
         self.is_idempotent = level is not None and bool(level or channel.router.is_idempotent(path))
         self._arguments = path, codecs, more
 
-    def at(self, route: Route, endpoint: Endpoint) -> Any:
+    def at(self, route: Route, endpoint: TrackedEndpoint) -> Any:
         """Return the gRPC callable that invokes this method on the given instance."""
         if self.channel.is_closed:
             raise ValueError("The channel is closed. Open a new one.")
@@ -238,7 +238,7 @@ class GrpcCall(BalancedCall[Any]):
     def renew_limit(self) -> None:
         self._first_limit_s = self.limit_s()
 
-    def note_error(self, error: Any, endpoint: Endpoint) -> None:
+    def note_error(self, error: Any, endpoint: TrackedEndpoint) -> None:
         """Record whether a gRPC error means that no servicer has seen the request.
 
         The status code does not indicate this, so the error message is checked for a connection
@@ -283,8 +283,12 @@ class GrpcCall(BalancedCall[Any]):
         return hasattr(error, "trailing_metadata")
 
     def another(
-        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
-    ) -> Endpoint | None:
+        self,
+        outcome: Outcome,
+        otherwise: TrackedEndpoint | None = None,
+        *,
+        is_timeout: bool = False,
+    ) -> TrackedEndpoint | None:
         now_s = monotonic()
         latest_s = self.ends_s if self.ends_s < inf else now_s + _PUSHBACK_S_MAX
         if self.not_before_s > (now_s if is_timeout else latest_s):

@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 import grpc
 
-from waypost.balance import Endpoint
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._internals import connects, layers_of, observe_calls, replace_inner
@@ -130,7 +130,7 @@ class _NoInstanceError(grpc.RpcError):
 class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     with_call = False
 
-    def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         start = self.method.at(self.route, endpoint)
         if side := self.may_hedge and current_side.get():
             observe_calls(start, watch)

@@ -11,7 +11,7 @@ from typing import Any, Self
 import grpc
 from grpc.aio import AioRpcError, Metadata
 
-from waypost.balance import Endpoint
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._options import ServeOptions
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
@@ -75,7 +75,7 @@ def channel(
 
 
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
-    async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         timeout = None if limit_s == inf else limit_s
         options = self.options and self.attempt_options()
         call = self.method.at(self.route, endpoint)(self.request, timeout=timeout, **options)

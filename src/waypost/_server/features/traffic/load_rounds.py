@@ -13,8 +13,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
+from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol import wire
-from waypost.balance.load_weights import REPORT_S, LoadWeights
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 

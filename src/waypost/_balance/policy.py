@@ -7,7 +7,7 @@ unhealthy and suspect instances, and tracks the calls.
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from waypost.balance.endpoint import Endpoint
+from waypost._balance.endpoint import TrackedEndpoint
 
 Rng = Callable[[], float]
 """A function that returns a uniform random number in [0, 1), such as ``random.random``."""
@@ -20,18 +20,18 @@ class Policy(Protocol):
     swaps atomically, so it sees either the old or the new instances, but never a mixture.
     """
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from, which are non-empty and sorted by id.
 
         Each endpoint has a positive ``share``, which scales its probability of being picked.
         """
         ...
 
-    def pick(self) -> Endpoint:
+    def pick(self) -> TrackedEndpoint:
         """Pick the instance for a new call."""
         ...
 
-    def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick an endpoint for a retry from a non-empty subset of the endpoints.
 
         Implementations must not advance their round-robin position here. Otherwise, if every call

@@ -9,9 +9,9 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import cycle
 
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Rng
-from waypost.balance.weighted import rotation, slots_of
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.policy import Rng
+from waypost._balance.weighted import rotation, slots_of
 
 
 class RoundRobin:
@@ -19,13 +19,13 @@ class RoundRobin:
 
     __slots__ = ("_last", "_next", "_random")
 
-    _next: Callable[[], Endpoint]
+    _next: Callable[[], TrackedEndpoint]
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._last: Endpoint | None = None
+        self._last: TrackedEndpoint | None = None
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints, and continue the rotation after the last pick."""
         shares = [endpoint.share for endpoint in endpoints]
         if min(shares) < max(shares):
@@ -37,11 +37,11 @@ class RoundRobin:
             start = bisect_right(endpoints, self._last.id, key=lambda endpoint: endpoint.id)
         self._next = cycle(endpoints[start:] + endpoints[:start]).__next__
 
-    def pick(self) -> Endpoint:
+    def pick(self) -> TrackedEndpoint:
         """Pick the next endpoint in the rotation."""
         self._last = endpoint = self._next()
         return endpoint
 
-    def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint without advancing the rotation."""
         return endpoints[int(self._random() * len(endpoints))]

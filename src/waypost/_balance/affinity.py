@@ -20,8 +20,8 @@ from heapq import heappop, heappush
 from math import log
 from typing import Final
 
-from waypost.balance._averages import fmean
-from waypost.balance.endpoint import Endpoint
+from waypost._balance._averages import fmean
+from waypost._balance.endpoint import TrackedEndpoint
 
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
@@ -80,13 +80,13 @@ class Ranking:
     offset. Only the few instances on the lowest levels need the rest of their hash.
     """
 
-    def __init__(self, weights: dict[Endpoint, float]) -> None:
+    def __init__(self, weights: dict[TrackedEndpoint, float]) -> None:
         self.weights = weights
         self._endpoints = tuple(weights)
         self._heaviest = max(weights.values(), default=1.0)
         self._table = b"".join(shake_128(digest_of(each.id)).digest(_COLUMNS) for each in weights)
 
-    def of(self, digest: bytes) -> Iterator[Endpoint]:
+    def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
         """Yield all instances, beginning with the key's first choice."""
         column, offset = int.from_bytes(digest[:4]) % _COLUMNS, digest[4]
         levels = self._table[column::_COLUMNS].translate(_LEVELS[offset:] + _LEVELS[:offset])
@@ -113,12 +113,12 @@ class Affinity:
         self._clock = clock
         self.ranking = Ranking({})
         self._capacity = 0.0
-        self._counts: dict[Endpoint, float] = {}
+        self._counts: dict[TrackedEndpoint, float] = {}
         self._total = 0.0
         self._is_busy = False
         self._begin_period()
 
-    def replace(self, endpoints: Sequence[Endpoint]) -> None:
+    def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the healthy instances, including those that are ejected or in other zones."""
         known = [weight for each in endpoints if (weight := each.instance.weight)]
         usual = fmean(known) if known else 1.0
@@ -127,7 +127,7 @@ class Affinity:
         if weights != self.ranking.weights:
             self.ranking = Ranking(weights)
 
-    def pick(self, digest: bytes, usual_ns: float) -> Endpoint | None:
+    def pick(self, digest: bytes, usual_ns: float) -> TrackedEndpoint | None:
         """Pick the instance for a first attempt, or return None if no instance accepts the key.
 
         ``usual_ns`` is the service's average response time.

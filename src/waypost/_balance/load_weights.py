@@ -16,7 +16,7 @@ from collections.abc import Collection
 from itertools import accumulate
 from typing import Final
 
-from waypost.balance._averages import median_low
+from waypost._balance._averages import median_low
 from waypost.model import InstanceId, LoadReport
 
 REPORT_S: Final = 0.05

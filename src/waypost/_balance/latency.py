@@ -32,7 +32,7 @@ average is specific to Waypost.
 from collections.abc import Callable
 from math import exp
 
-from waypost.balance.endpoint import Endpoint
+from waypost._balance.endpoint import TrackedEndpoint
 
 TAU_NS = 10_000_000_000
 """The time constant with which old latency samples decay. Finagle and Linkerd also use 10 s."""
@@ -100,7 +100,7 @@ class Latency:
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
-        self._endpoints: tuple[Endpoint, ...] = ()
+        self._endpoints: tuple[TrackedEndpoint, ...] = ()
         self.last_contact_ns = self._last_response_ns = clock()
         self._now_ns = 0
         """The time used for decaying the estimates. It advances like real time, except when idle.
@@ -110,7 +110,7 @@ class Latency:
         self.usual_ns = 0.0
         """The pool's average response time, or 0 before the first response."""
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to track, and give newly added endpoints the pool's average latency.
 
         An instance that returns after an outage must not keep its old estimate. That estimate has
@@ -124,7 +124,7 @@ class Latency:
                 endpoint.waited_ns = 0
         self._endpoints = endpoints
 
-    def observe(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> bool:
+    def observe(self, endpoint: TrackedEndpoint, elapsed_ns: int, ok: bool | None) -> bool:
         """Update the estimates with a finished call. Return False if the call was ignored.
 
         ``ok`` is None if the caller abandoned the call.
@@ -145,17 +145,17 @@ class Latency:
         self._blend(endpoint, self._ratio(elapsed_ns) if ok else SLOWEST)
         return True
 
-    def hold(self, endpoint: Endpoint) -> None:
+    def hold(self, endpoint: TrackedEndpoint) -> None:
         """Record a response that is not a sample. A low estimate moves toward the average."""
         self._advance()
         self._trust(endpoint)
         self._blend(endpoint, max(endpoint.cost / self.unit(), 1))
 
-    def penalize(self, endpoint: Endpoint) -> None:
+    def penalize(self, endpoint: TrackedEndpoint) -> None:
         """Give a broken instance a high estimate, which its next response resets."""
         endpoint.cost, endpoint.is_out = PENALTY * self.unit(), True
 
-    def _blend(self, endpoint: Endpoint, ratio: float) -> None:
+    def _blend(self, endpoint: TrackedEndpoint, ratio: float) -> None:
         if endpoint.sampled_at_ns is None:
             endpoint.cost = self.unit()
         else:
@@ -163,7 +163,7 @@ class Latency:
             endpoint.cost += ratio * weight * self.unit()
         endpoint.sampled_at_ns = self._now_ns
 
-    def _trust(self, endpoint: Endpoint) -> None:
+    def _trust(self, endpoint: TrackedEndpoint) -> None:
         """Record that an instance has responded, which ends its consecutive failures.
 
         If the instance has just recovered, also reset the estimates of other instances that failed
@@ -178,7 +178,7 @@ class Latency:
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
 
-    def _forget(self, endpoint: Endpoint) -> None:
+    def _forget(self, endpoint: TrackedEndpoint) -> None:
         """Reset an endpoint's estimate to the pool's average."""
         endpoint.cost = self.unit()
         endpoint.sampled_at_ns = None

@@ -27,8 +27,8 @@ from heapq import heappop, heappush
 from itertools import accumulate, cycle
 from math import gcd, lcm
 
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Rng
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.policy import Rng
 
 SLOTS_MIN = 256
 """The minimum length of a schedule whose weights have to be rounded.
@@ -52,13 +52,13 @@ class Weighted:
 
     __slots__ = ("_next", "_random", "_shares")
 
-    _next: Callable[[], Endpoint]
+    _next: Callable[[], TrackedEndpoint]
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._shares: dict[Endpoint, int] = {}
+        self._shares: dict[TrackedEndpoint, int] = {}
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""
         slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
         if any(endpoint.share < 1 for endpoint in endpoints):
@@ -67,17 +67,19 @@ class Weighted:
         if shares != self._shares:
             self._shares, self._next = shares, rotation(endpoints, slots, self._random())
 
-    def pick(self) -> Endpoint:
+    def pick(self) -> TrackedEndpoint:
         """Pick the next endpoint in the schedule."""
         return self._next()
 
-    def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick a random endpoint, with a probability proportional to its weight."""
         upto = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
         return endpoints[bisect_right(upto, self._random() * upto[-1])]
 
 
-def rotation(endpoints: Sequence[Endpoint], slots: list[int], at: float) -> Callable[[], Endpoint]:
+def rotation(
+    endpoints: Sequence[TrackedEndpoint], slots: list[int], at: float
+) -> Callable[[], TrackedEndpoint]:
     """Return a function that cycles through the endpoints according to their slot counts.
 
     ``at`` is the starting position, as a fraction of the schedule's length.

@@ -8,7 +8,7 @@ instances return, such as those of a per-user rate limit, reduce no share.
 from collections.abc import Sequence
 from typing import Final
 
-from waypost.balance.endpoint import Endpoint
+from waypost._balance.endpoint import TrackedEndpoint
 
 _STEP: Final = 1 / 8
 """The weight of each call in the moving average of the rejection rate.
@@ -36,20 +36,20 @@ _HOLD_NS_MAX: Final = 20_000_000_000
 """The longest time for which a share stays reduced, which equals the first ejection."""
 
 
-def note_rejection(endpoint: Endpoint, now_ns: int) -> None:
+def note_rejection(endpoint: TrackedEndpoint, now_ns: int) -> None:
     endpoint.rejections += 1
     endpoint.rejection_rate += (1 - endpoint.rejection_rate) * _STEP
     endpoint.overloaded_until_ns = now_ns + min((endpoint.rejections + 1) * _HOLD_NS, _HOLD_NS_MAX)
 
 
-def note_acceptance(endpoint: Endpoint) -> None:
+def note_acceptance(endpoint: TrackedEndpoint) -> None:
     endpoint.rejections = 0
     endpoint.rejection_rate = min(endpoint.rejection_rate, _RECOVERING_RATE) * (1 - _STEP)
 
 
-def reductions(endpoints: Sequence[Endpoint], now_ns: int) -> dict[Endpoint, float]:
+def reductions(endpoints: Sequence[TrackedEndpoint], now_ns: int) -> dict[TrackedEndpoint, float]:
     """Return the factor by which to multiply the share of each overloaded instance."""
-    factors: dict[Endpoint, float] = {}
+    factors: dict[TrackedEndpoint, float] = {}
     if rejecting := [each for each in endpoints if each.overloaded_until_ns > now_ns]:
         # Compare with the lower quartile, so that calls find spare capacity even if most instances
         # are full. Up to twice that rate is noise.

@@ -11,21 +11,22 @@ then chooses within that version's group of instances (``group``).
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NoReturn
 
+from waypost._balance import outliers, overload
+from waypost._balance.affinity import AffinityKey, digest_of
+from waypost._balance.custom import PolicyFunction
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.explanation import Candidate, Choice
+from waypost._balance.group import Group, sample_of
+from waypost._balance.latency import PATIENCE, Latency
+from waypost._balance.least_response_time import LeastResponseTime
+from waypost._balance.outcome import Outcome
+from waypost._balance.policy import Rng
+from waypost._balance.policy_names import PolicyName, name_of, validate_keyed, validate_policy
+from waypost._balance.refusal import why_none, why_not_pinned, why_unfit
+from waypost._balance.routing import Routing
+from waypost._balance.shares import NEVER, SLOW_START_NS
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import RoutingRule
-from waypost.balance import outliers, overload
-from waypost.balance.affinity import AffinityKey, digest_of
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.explanation import Candidate, Choice
-from waypost.balance.group import Group, sample_of
-from waypost.balance.latency import PATIENCE, Latency
-from waypost.balance.least_response_time import LeastResponseTime
-from waypost.balance.outcome import Outcome
-from waypost.balance.policy import Rng
-from waypost.balance.policy_names import PolicyName, validate_keyed, validate_policy
-from waypost.balance.refusal import why_none, why_not_pinned, why_unfit
-from waypost.balance.routing import Routing
-from waypost.balance.shares import NEVER, SLOW_START_NS
 from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, resolvable
 
@@ -56,20 +57,15 @@ An update takes about a microsecond per instance, so a flood of rejections costs
 """
 
 
-class Pool:
-    """A load balancer over the instances of one service.
-
-    Pass the service's records to ``replace``. For each call, use ``pick`` and ``start``, followed
-    by either ``finish`` or ``abandon``. The pool learns from the outcomes. It ejects instances
-    that fail or are slow, and sends fewer calls to overloaded instances.
+class ServicePool:
+    """A load balancer over the instances of one service. ``waypost.balance.Pool`` shows its use.
 
     ``pick`` may run concurrently with ``replace``, and sees either the old or the new instances. If
     several threads share a pool, ``replace``, ``start``, ``finish`` and ``abandon`` need a common
-    lock. Do not share a pool across a fork, because the child would repeat the parent's picks and
-    inherit its calls in flight.
+    lock.
 
     Attributes:
-        endpoints: The pickable endpoints, sorted by id. An instance keeps the same ``Endpoint``
+        endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
             while it is registered with the same incarnation.
         serving: The endpoints that a call can reach unless it is pinned. These are all endpoints,
             except those whose version has no share.
@@ -79,11 +75,11 @@ class Pool:
             replaced whenever the pool changes.
     """
 
-    pick_now: Callable[[], Endpoint]
+    pick_now: Callable[[], TrackedEndpoint]
 
     def __init__(
         self,
-        policy: PolicyName,
+        policy: PolicyName | PolicyFunction,
         *,
         random: Rng,
         clock: Callable[[], int],
@@ -91,25 +87,11 @@ class Pool:
         zone: str = "",
         panic: bool = False,
     ) -> None:
-        """Create an empty pool.
-
-        Args:
-            policy: The load-balancing policy: "least_response_time", "affinity", "random",
-                "round_robin" or "weighted".
-            random: A function that returns a uniform random number in [0, 1).
-            clock: A monotonic clock in nanoseconds, such as ``time.monotonic_ns``.
-            service: The service name to use in error messages.
-            zone: The zone to prefer, or "" for no preference.
-            panic: If True, also pick critical instances when more than half of the instances are
-                critical.
-
-        Raises:
-            Invalid: The policy is unknown.
-        """
+        """Create an empty pool. ``waypost.balance.Pool`` describes the arguments."""
         validate_policy(policy)
         self._random = random
         self._service = service
-        self._policy_name: PolicyName = policy
+        self._policy: PolicyName | PolicyFunction = policy
         self._panics = panic
         self._clock = clock
         self._began_ns: int | None = None
@@ -121,11 +103,11 @@ class Pool:
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
         self._routing = Routing(policy, zone, random, clock)
-        self.on_ejected: Callable[[Endpoint], None] = lambda _: None
+        self.on_ejected: Callable[[TrackedEndpoint], None] = lambda _: None
         self._latency = Latency(clock)
-        self._known: dict[InstanceId, Endpoint] = {}
-        self.endpoints: tuple[Endpoint, ...] = ()
-        self.serving: tuple[Endpoint, ...] = ()
+        self._known: dict[InstanceId, TrackedEndpoint] = {}
+        self.endpoints: tuple[TrackedEndpoint, ...] = ()
+        self.serving: tuple[TrackedEndpoint, ...] = ()
         self.allows_pinning = False
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
@@ -190,7 +172,7 @@ class Pool:
         self.serving, self.allows_pinning = routing.serving, routing.allows_pinning
         self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
 
-    def pick(self, key: AffinityKey | None = None, version: str = "") -> Endpoint:
+    def pick(self, key: AffinityKey | None = None, version: str = "") -> TrackedEndpoint:
         """Pick the instance for a new call.
 
         Args:
@@ -216,7 +198,7 @@ class Pool:
         version: str = "",
         *,
         avoided: frozenset[InstanceId] = frozenset(),
-    ) -> Endpoint:
+    ) -> TrackedEndpoint:
         """Pick an instance for a retry. Ejected instances are used only as a last resort.
 
         Args:
@@ -249,7 +231,7 @@ class Pool:
             f"of {self._service}. Report the last failure, or try again later."
         )
 
-    def reachable(self, version: str = "") -> tuple[Endpoint, ...]:
+    def reachable(self, version: str = "") -> tuple[TrackedEndpoint, ...]:
         """List the instances that the attempts of a call can go to.
 
         Args:
@@ -266,7 +248,7 @@ class Pool:
     def _digest(self, key: AffinityKey | None) -> bytes | None:
         if key is None:
             return None
-        validate_keyed(self._policy_name)
+        validate_keyed(self._policy)
         return digest_of(key) if key or isinstance(key, int) else None
 
     def _first_group(self, digest: bytes | None, version: str) -> Group:
@@ -277,38 +259,19 @@ class Pool:
             raise NoInstance(why_not_pinned(self._service, version, records))
         return self._routing.first(digest) or self._refuse()
 
-    def start(self, endpoint: Endpoint) -> None:
-        """Record the start of a call, which must later end with ``finish`` or ``abandon``.
-
-        Args:
-            endpoint: The endpoint that receives the call.
-        """
+    def start(self, endpoint: TrackedEndpoint) -> None:
+        """Record the start of a call, which must later end with ``finish`` or ``abandon``."""
         endpoint.in_flight += 1
 
-    def finish(self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome) -> None:
-        """Record the outcome of a call.
-
-        Args:
-            endpoint: The endpoint that was passed to ``start``.
-            elapsed_ns: The duration of the call, in nanoseconds.
-            outcome: How the call ended, such as "success". See ``Outcome``.
-        """
+    def finish(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome) -> None:
+        """Record the outcome of a call."""
         self._end(endpoint, elapsed_ns, outcome)
 
-    def abandon(self, endpoint: Endpoint, elapsed_ns: int = 0) -> None:
-        """Record that the caller stopped waiting for a call.
-
-        Abandoned calls count as a failure once they add up to much more than the average response
-        time.
-
-        Args:
-            endpoint: The endpoint that was passed to ``start``.
-            elapsed_ns: How long the caller waited, in nanoseconds. Pass 0 to end the call without
-                penalizing the instance.
-        """
+    def abandon(self, endpoint: TrackedEndpoint, elapsed_ns: int = 0) -> None:
+        """Record that the caller stopped waiting for a call. With 0 ns, no instance is blamed."""
         self._end(endpoint, elapsed_ns, None)
 
-    def _end(self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
+    def _end(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
         endpoint.in_flight -= 1
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
         ok = None if outcome is None else outcome == "success"
@@ -338,7 +301,7 @@ class Pool:
             self._share_out(now_ns)
 
     def _judge(
-        self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
+        self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
     ) -> str:
         """Update an endpoint's statistics, and return the reason to eject it, or ""."""
         if outcome == "overloaded":
@@ -365,12 +328,12 @@ class Pool:
             self._latency.penalize(endpoint)
         return why
 
-    def _have_all_left_failed(self, endpoint: Endpoint, now_ns: int) -> bool:
+    def _have_all_left_failed(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
         rivals, left = self._routing.rivals(endpoint)
         have_failed = all(each.is_out for each in left)
         return have_failed and any(each.returns_ns > now_ns for each in rivals)
 
-    def find(self, instance_id: InstanceId) -> Endpoint | None:
+    def find(self, instance_id: InstanceId) -> TrackedEndpoint | None:
         """Look up an instance, whether or not it can be picked.
 
         Args:
@@ -381,7 +344,7 @@ class Pool:
         """
         return self._known.get(instance_id)
 
-    def explain(self, chosen: Endpoint | None) -> Choice:
+    def explain(self, chosen: TrackedEndpoint | None) -> Choice:
         """Explain the most recent pick.
 
         Args:
@@ -392,7 +355,7 @@ class Pool:
         """
         pickable, unit, routing = set(self.endpoints), self._latency.unit(), self._routing
 
-        def candidate(each: Endpoint) -> Candidate:
+        def candidate(each: TrackedEndpoint) -> Candidate:
             why = routing.why_unused(each) if each in pickable else why_unfit(each.record)
             share, why = (0.0, why) if why else (each.share, each.why)
             address = join_host_port(each.instance.host, each.instance.port)
@@ -407,7 +370,7 @@ class Pool:
             compared = ()
         versions = routing.versions
         return Choice(
-            self._policy_name,
+            name_of(self._policy),
             None if chosen is None else candidate(chosen),
             tuple(map(candidate, dict.fromkeys(compared))),
             tuple(map(candidate, self._known.values())),
@@ -415,15 +378,15 @@ class Pool:
             versions.split.shares.get(chosen.instance.version, 0) if versions and chosen else None,
         )
 
-    def _endpoint_of(self, record: Record) -> Endpoint:
+    def _endpoint_of(self, record: Record) -> TrackedEndpoint:
         endpoint = self._known.get(record.instance.id)
         if endpoint is None:
-            return Endpoint(record)
+            return TrackedEndpoint(record)
         known = endpoint.record
         if known is not record and (
             known.instance.incarnation != record.instance.incarnation or known.site != record.site
         ):
-            return Endpoint(record)
+            return TrackedEndpoint(record)
         endpoint.record = record
         return endpoint
 

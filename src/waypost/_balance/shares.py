@@ -9,8 +9,8 @@ Source: Envoy's slow start, panic threshold and overprovisioning factor.
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from waypost.balance import overload
-from waypost.balance.endpoint import Endpoint
+from waypost._balance import overload
+from waypost._balance.endpoint import TrackedEndpoint
 
 SLOW_START_NS: Final = 10_000_000_000
 """How long it takes to ramp up a new instance to its full share of traffic.
@@ -35,7 +35,10 @@ NEVER: Final = 1 << 63
 
 
 def assign_shares(
-    candidates: Sequence[Endpoint], expected: Sequence[Endpoint], zone: str, now_ns: int
+    candidates: Sequence[TrackedEndpoint],
+    expected: Sequence[TrackedEndpoint],
+    zone: str,
+    now_ns: int,
 ) -> int:
     """Set the shares and ``why`` of each candidate, and return the time of the next update.
 
@@ -81,7 +84,10 @@ def assign_shares(
 
 
 def _prefer_zone(
-    usable: list[Endpoint], reductions: Mapping[Endpoint, float], expected_here: int, zone: str
+    usable: list[TrackedEndpoint],
+    reductions: Mapping[TrackedEndpoint, float],
+    expected_here: int,
+    zone: str,
 ) -> None:
     here = sum(reductions.get(each, 1) for each in usable if each.instance.zone == zone)
     elsewhere = [each for each in usable if each.instance.zone != zone]
@@ -94,14 +100,16 @@ def _prefer_zone(
         endpoint.why = f"not in zone {zone}"
 
 
-def lottery(endpoints: Sequence[Endpoint], weights: list[float], offset: float) -> list[Endpoint]:
+def lottery(
+    endpoints: Sequence[TrackedEndpoint], weights: list[float], offset: float
+) -> list[TrackedEndpoint]:
     """Repeat each endpoint in proportion to its weight, so that a weighted pick is one lookup.
 
     ``offset`` is a random number from 0 to 1 that determines how the counts are rounded.
     """
     count = max(256, min(4 * len(endpoints), _TICKETS_MAX), len(endpoints))
     scale = count / sum(weights)
-    tickets: list[Endpoint] = []
+    tickets: list[TrackedEndpoint] = []
     for endpoint, weight in zip(endpoints, weights, strict=True):
         offset += weight * scale
         tickets += [endpoint] * (int(offset) - len(tickets))

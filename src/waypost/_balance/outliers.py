@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from math import exp, log, sqrt
 from typing import Final, Literal
 
-from waypost.balance._averages import fmean, median, median_low
-from waypost.balance.endpoint import Endpoint
+from waypost._balance._averages import fmean, median, median_low
+from waypost._balance.endpoint import TrackedEndpoint
 
 Failure = Literal["unsent", "timeout", "error"]
 """The kinds of failure, from the strongest evidence against an instance to the weakest."""
@@ -90,7 +90,7 @@ Averaging keeps a single slow response from making the instance appear slow.
 """
 
 
-def note_latency(endpoint: Endpoint, elapsed_ns: int) -> bool:
+def note_latency(endpoint: TrackedEndpoint, elapsed_ns: int) -> bool:
     """Record the duration of a successful call. Return True if it completes a latency sample."""
     logarithm = log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
     endpoint.last_ns = elapsed_ns
@@ -106,7 +106,7 @@ def note_latency(endpoint: Endpoint, elapsed_ns: int) -> bool:
     return True
 
 
-def note_served(endpoint: Endpoint) -> None:
+def note_served(endpoint: TrackedEndpoint) -> None:
     """Record a success or a client error."""
     endpoint.strikes = 0.0
     _update_rates(endpoint, 0)
@@ -118,7 +118,7 @@ def kind_of_sent_failure(elapsed_ns: int, patience_ns: float) -> Failure:
 
 
 def note_failure(
-    endpoint: Endpoint, failure: Failure, began_ns: int, now_ns: int, served_ns: int
+    endpoint: TrackedEndpoint, failure: Failure, began_ns: int, now_ns: int, served_ns: int
 ) -> None:
     """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
     others_work = served_ns >= min(endpoint.last_failure_ns, began_ns)
@@ -132,14 +132,16 @@ def note_failure(
     _update_rates(endpoint, 1)
 
 
-def _update_rates(endpoint: Endpoint, failed: int) -> None:
+def _update_rates(endpoint: TrackedEndpoint, failed: int) -> None:
     endpoint.calls += 1
     endpoint.failure_rate += (failed - endpoint.failure_rate) * _STEP
     step = max(1 / endpoint.calls, _LASTING_STEP)
     endpoint.lasting_failure_rate += (failed - endpoint.lasting_failure_rate) * step
 
 
-def why_failing(endpoint: Endpoint, failure: Failure, peers: Sequence[Endpoint]) -> str:
+def why_failing(
+    endpoint: TrackedEndpoint, failure: Failure, peers: Sequence[TrackedEndpoint]
+) -> str:
     """Return the reason to eject an instance that has just failed, or "" if there is none."""
     others = [each for each in peers if each is not endpoint]
     working = [each for each in others if each.strikes < _STRIKES]
@@ -163,7 +165,7 @@ def why_failing(endpoint: Endpoint, failure: Failure, peers: Sequence[Endpoint])
     return ""
 
 
-def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
+def why_slow(endpoint: TrackedEndpoint, peers: Sequence[TrackedEndpoint]) -> str:
     """Return the reason to eject an instance for slowness, or "" if it should not be ejected.
 
     The instance must be slow in two consecutive samples. If the whole service has slowed down, the
@@ -187,7 +189,7 @@ def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     return ""
 
 
-def eject(endpoint: Endpoint, why: str, now_ns: int, jitter: float) -> None:
+def eject(endpoint: TrackedEndpoint, why: str, now_ns: int, jitter: float) -> None:
     """Eject an instance.
 
     ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
@@ -202,7 +204,7 @@ def eject(endpoint: Endpoint, why: str, now_ns: int, jitter: float) -> None:
     endpoint.failure_rate = 0.0
 
 
-def pardon(endpoints: Sequence[Endpoint], now_ns: int) -> None:
+def pardon(endpoints: Sequence[TrackedEndpoint], now_ns: int) -> None:
     """Cancel all ejections. This is called when the non-ejected instances are failing too."""
     for endpoint in endpoints:
         if endpoint.returns_ns > now_ns:

@@ -27,10 +27,10 @@ balancers of Finagle and Linkerd.
 from collections.abc import Sequence
 from math import floor
 
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.latency import ALIKE
-from waypost.balance.policy import Rng
-from waypost.balance.shares import lottery
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.latency import ALIKE
+from waypost._balance.policy import Rng
+from waypost._balance.shares import lottery
 
 
 class LeastResponseTime:
@@ -40,11 +40,11 @@ class LeastResponseTime:
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._endpoints: Sequence[Endpoint] = ()
-        self.compared: tuple[Endpoint, ...] = ()
+        self._endpoints: Sequence[TrackedEndpoint] = ()
+        self.compared: tuple[TrackedEndpoint, ...] = ()
         """The two endpoints that the latest pick compared."""
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from."""
         measured = [each.load_weight for each in endpoints if not each.is_unmeasured]
         usual = sum(measured) / len(measured) if measured else 1.0
@@ -55,7 +55,7 @@ class LeastResponseTime:
         is_even = min(weights) == max(weights)
         self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
 
-    def choose(self, endpoints: Sequence[Endpoint] = ()) -> Endpoint:
+    def choose(self, endpoints: Sequence[TrackedEndpoint] = ()) -> TrackedEndpoint:
         """Sample two endpoints at random, and return the one that is expected to respond sooner.
 
         If ``endpoints`` is empty, sample from all endpoints.

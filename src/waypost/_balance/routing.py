@@ -13,13 +13,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from waypost._balance.affinity import Affinity
+from waypost._balance.custom import PolicyFunction
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.group import Group
+from waypost._balance.policy import Rng
+from waypost._balance.policy_names import PolicyName, create_policy
+from waypost._balance.split import Split, golden_sequence
 from waypost._protocol.routing import RoutingRule
-from waypost.balance.affinity import Affinity
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.group import Group
-from waypost.balance.policy import Rng
-from waypost.balance.policy_names import POLICIES, PolicyName
-from waypost.balance.split import Split, golden_sequence
 
 _ATTEMPTS_PER_VERSION: Final = 2
 """The number of failed attempts after which a call prefers the other versions.
@@ -44,7 +45,7 @@ class Versions:
         """The versions that have lost their share because all of their instances are ejected."""
         self.split = Split(rule.shares_among(shares.keys() - self.ejected), points)
 
-    def pick(self) -> Endpoint:
+    def pick(self) -> TrackedEndpoint:
         """Pick the instance for a first attempt without a key."""
         return self._groups[self.split.next_version()].policy.pick()
 
@@ -54,7 +55,7 @@ class Versions:
         return self._groups[split.versions_for(digest)[0] if digest else split.next_version()]
 
     def for_retry(
-        self, tried: Iterable[Endpoint], digest: bytes | None, random: Rng
+        self, tried: Iterable[TrackedEndpoint], digest: bytes | None, random: Rng
     ) -> list[Group]:
         """Return the groups that a retry may use, beginning with the best."""
         failures = Counter(each.instance.version for each in tried)
@@ -67,9 +68,9 @@ class Routing:
     """The groups of a pool: one for each version, and one for the calls that ignore versions."""
 
     def __init__(
-        self, policy: PolicyName, zone: str, random: Rng, clock: Callable[[], int]
+        self, policy: PolicyName | PolicyFunction, zone: str, random: Rng, clock: Callable[[], int]
     ) -> None:
-        self._policy: PolicyName = policy
+        self._policy: PolicyName | PolicyFunction = policy
         self._zone, self._random, self._clock = zone, random, clock
         self._rule: RoutingRule | None = None
         self._points: Iterator[int] | None = None
@@ -81,23 +82,26 @@ class Routing:
         """The groups that the next ``share_out`` publishes."""
         self.versions: Versions | None = None
         """The split, or None if there is no rule or no version with a share is healthy."""
-        self.serving: tuple[Endpoint, ...] = ()
+        self.serving: tuple[TrackedEndpoint, ...] = ()
         """The healthy instances, except those whose version has no share."""
-        self._preferred: tuple[Endpoint, ...] = ()
+        self._preferred: tuple[TrackedEndpoint, ...] = ()
 
     def _new_group(self) -> Group:
         affinity = Affinity(self._clock) if self._policy == "affinity" else None
-        return Group(POLICIES[self._policy](self._random), affinity, self._random)
+        return Group(create_policy(self._policy, self._random), affinity, self._random)
 
     def replace(
-        self, healthy: tuple[Endpoint, ...], expected: Sequence[Endpoint], rule: RoutingRule | None
+        self,
+        healthy: tuple[TrackedEndpoint, ...],
+        expected: Sequence[TrackedEndpoint],
+        rule: RoutingRule | None,
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``share_out``."""
         self._whole.endpoints, self._whole.expected = healthy, expected
         self._rule, self._next_groups = rule, {}
         if rule is None:
             return
-        members: dict[str, list[Endpoint]] = {}
+        members: dict[str, list[TrackedEndpoint]] = {}
         for endpoint in expected:
             members.setdefault(endpoint.instance.version, []).append(endpoint)
         usable = set(healthy)
@@ -132,7 +136,7 @@ class Routing:
         return self.groups.values() if self.versions else (self._whole,)
 
     @property
-    def pick(self) -> Callable[[], Endpoint] | None:
+    def pick(self) -> Callable[[], TrackedEndpoint] | None:
         """The function that picks for a call without a key, or None if there is no instance."""
         if self.versions:
             return self.versions.pick
@@ -144,11 +148,13 @@ class Routing:
             return versions.first(digest)
         return self._whole if self._whole.preferred else None
 
-    def group_of(self, endpoint: Endpoint) -> Group:
+    def group_of(self, endpoint: TrackedEndpoint) -> Group:
         group = self.groups.get(endpoint.instance.version) if self.versions else None
         return group or self._whole
 
-    def rivals(self, endpoint: Endpoint) -> tuple[Sequence[Endpoint], Sequence[Endpoint]]:
+    def rivals(
+        self, endpoint: TrackedEndpoint
+    ) -> tuple[Sequence[TrackedEndpoint], Sequence[TrackedEndpoint]]:
         """Return the instances that an instance's failures are compared with, and those in use.
 
         During a rollout, the rollout compares the versions, so the pool does not.
@@ -158,7 +164,7 @@ class Routing:
             return (group.endpoints, group.preferred) if group else ((), ())
         return self.serving, self._preferred
 
-    def why_unused(self, endpoint: Endpoint) -> str:
+    def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a healthy instance's version receives no calls, or ""."""
         versions, version = self.versions, endpoint.instance.version
         if versions is None or version in versions.split.shares:

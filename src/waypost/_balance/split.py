@@ -15,8 +15,8 @@ from collections.abc import Iterator, Mapping
 from itertools import accumulate, count
 from typing import Final
 
-from waypost.balance.affinity import distance, fraction_of
-from waypost.balance.policy import Rng
+from waypost._balance.affinity import distance, fraction_of
+from waypost._balance.policy import Rng
 
 _TURN: Final = 1 << 32
 """The number of points on the circle that the shares divide."""

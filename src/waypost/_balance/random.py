@@ -9,9 +9,9 @@ Source: Mitzenmacher and Upfal, Probability and Computing, section 5.2.
 
 from collections.abc import Sequence
 
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Rng
-from waypost.balance.shares import lottery
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.policy import Rng
+from waypost._balance.shares import lottery
 
 
 class Random:
@@ -21,17 +21,17 @@ class Random:
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._endpoints: Sequence[Endpoint] = ()
+        self._endpoints: Sequence[TrackedEndpoint] = ()
 
-    def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from."""
         shares = [endpoint.share for endpoint in endpoints]
         is_even = min(shares) == max(shares)
         self._endpoints = endpoints if is_even else lottery(endpoints, shares, self._random())
 
-    def pick(self) -> Endpoint:
+    def pick(self) -> TrackedEndpoint:
         endpoints = self._endpoints
         return endpoints[int(self._random() * len(endpoints))]
 
-    def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         return endpoints[int(self._random() * len(endpoints))]

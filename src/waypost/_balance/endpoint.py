@@ -10,11 +10,11 @@ pool, may modify it.
 from waypost.model import Instance, InstanceId, Record
 
 
-class Endpoint:
+class TrackedEndpoint:
     """A registered instance, together with one consumer's statistics about it.
 
-    A ``Pool`` creates and updates endpoints. Treat the attributes as read-only. Times are on the
-    pool's clock unless noted otherwise.
+    A ``ServicePool`` creates and updates endpoints. Users see only the attributes of ``Endpoint``.
+    Times are on the pool's clock unless noted otherwise.
 
     Attributes:
         id: The instance id.

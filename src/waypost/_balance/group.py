@@ -7,11 +7,11 @@ panic threshold, overload, slow start and zones never move calls from one versio
 from collections.abc import Container, Sequence
 from typing import Final
 
-from waypost.balance.affinity import Affinity
-from waypost.balance.endpoint import Endpoint
-from waypost.balance.least_response_time import LeastResponseTime
-from waypost.balance.policy import Policy, Rng
-from waypost.balance.shares import assign_shares
+from waypost._balance.affinity import Affinity
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.least_response_time import LeastResponseTime
+from waypost._balance.policy import Policy, Rng
+from waypost._balance.shares import assign_shares
 from waypost.model import InstanceId
 
 SCANNED_MAX: Final = 64
@@ -31,11 +31,11 @@ class Group:
 
     def __init__(self, policy: Policy, affinity: Affinity | None, random: Rng) -> None:
         self.policy, self.affinity, self._random = policy, affinity, random
-        self.endpoints: tuple[Endpoint, ...] = ()
+        self.endpoints: tuple[TrackedEndpoint, ...] = ()
         """The healthy instances."""
-        self.expected: Sequence[Endpoint] = ()
+        self.expected: Sequence[TrackedEndpoint] = ()
         """The instances that should be serving, whether or not they are healthy."""
-        self.preferred: tuple[Endpoint, ...] = ()
+        self.preferred: tuple[TrackedEndpoint, ...] = ()
         """The instances that the policy picks from. It is empty only if ``endpoints`` is."""
 
     def share_out(self, zone: str, now_ns: int) -> int:
@@ -53,7 +53,7 @@ class Group:
         """Return True if every instance has qualified for an ejection."""
         return all(each.returns_ns > now_ns for each in self.endpoints)
 
-    def pick(self, digest: bytes | None, usual_ns: float) -> Endpoint:
+    def pick(self, digest: bytes | None, usual_ns: float) -> TrackedEndpoint:
         """Pick the instance for a first attempt."""
         if digest is None or self.affinity is None:
             return self.policy.pick()
@@ -63,7 +63,7 @@ class Group:
 
     def pick_except(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
-    ) -> Endpoint | None:
+    ) -> TrackedEndpoint | None:
         """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
         if digest is not None and self.affinity is not None:
             ranked = self.affinity.ranking.of(digest)
@@ -79,7 +79,7 @@ class Group:
                 return self.policy.choose(untried)
         return None
 
-    def _some(self) -> Sequence[Endpoint]:
+    def _some(self) -> Sequence[TrackedEndpoint]:
         """Return the candidate endpoints for a retry. In a large group, return a random sample."""
         endpoints = self.preferred
         n = len(endpoints)
@@ -88,6 +88,6 @@ class Group:
         return [endpoints[int(self._random() * n)] for _ in range(SAMPLE_SIZE)]
 
 
-def sample_of(endpoints: Sequence[Endpoint]) -> Sequence[Endpoint]:
+def sample_of(endpoints: Sequence[TrackedEndpoint]) -> Sequence[TrackedEndpoint]:
     """Return an evenly spaced sample of the endpoints, as a baseline for outlier detection."""
     return endpoints[:: len(endpoints) // SAMPLE_SIZE + 1]

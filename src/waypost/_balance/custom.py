@@ -1,0 +1,72 @@
+"""A user's own policy, which is a function that picks one of the endpoints that it is offered.
+
+The function does not see traffic shares. Instead, an instance with a reduced share is offered for
+only that fraction of the calls, so slow start, zones and overload apply to every function.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.policy import Rng
+from waypost.errors import Invalid
+from waypost.model import Instance, InstanceId
+
+
+class Endpoint(Protocol):
+    """An instance that can receive a call, as one consumer sees it."""
+
+    @property
+    def id(self) -> InstanceId:
+        """The instance id."""
+        ...
+
+    @property
+    def instance(self) -> Instance:
+        """The instance as its provider registered it, with its address, weight and metadata."""
+        ...
+
+    @property
+    def in_flight(self) -> int:
+        """The number of this consumer's calls to the instance that have not ended."""
+        ...
+
+
+PolicyFunction = Callable[[Sequence[Endpoint]], Endpoint]
+"""A policy of your own, which receives one or more endpoints and returns one of them."""
+
+
+class Custom:
+    """A policy that calls a ``PolicyFunction``."""
+
+    __slots__ = ("_endpoints", "_function", "_random")
+
+    def __init__(self, function: PolicyFunction, random: Rng) -> None:
+        self._function = function
+        self._random = random
+        self._endpoints: Sequence[TrackedEndpoint] = ()
+
+    def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
+        self._endpoints = endpoints
+
+    def pick(self) -> TrackedEndpoint:
+        return self.choose(self._endpoints)
+
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+        # Copy the shares, because another thread may update them.
+        shares = [each.share for each in endpoints]
+        largest = max(shares)
+        offered = tuple(
+            each
+            for each, share in zip(endpoints, shares, strict=True)
+            if share == largest or self._random() * largest < share
+        )
+        chosen = self._function(offered)
+        for each in offered:
+            if each is chosen:
+                return each
+        raise Invalid(
+            f"The policy function returned {chosen!r}. Return one of the endpoints that it "
+            "receives.",
+            field="policy",
+        )

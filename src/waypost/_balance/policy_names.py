@@ -1,0 +1,57 @@
+"""The names by which callers select a load-balancing policy."""
+
+from collections.abc import Callable, Mapping
+from typing import Literal
+
+from waypost._balance.custom import Custom, PolicyFunction
+from waypost._balance.least_response_time import LeastResponseTime
+from waypost._balance.policy import Policy, Rng
+from waypost._balance.random import Random
+from waypost._balance.round_robin import RoundRobin
+from waypost._balance.weighted import Weighted
+from waypost.errors import Invalid, did_you_mean
+
+PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
+"""The name of a load-balancing policy."""
+POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
+    "affinity": LeastResponseTime,  # This policy picks for the calls that have no key.
+    "least_response_time": LeastResponseTime,
+    "random": Random,
+    "round_robin": RoundRobin,
+    "weighted": Weighted,
+}
+"""The factory of each load-balancing policy, by name."""
+DEFAULT_POLICY: PolicyName = "least_response_time"
+"""The policy that clients use unless another is specified."""
+
+
+def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:
+    """Create the state of a policy for one group of instances."""
+    return POLICIES[policy](random) if isinstance(policy, str) else Custom(policy, random)
+
+
+def name_of(policy: PolicyName | PolicyFunction) -> str:
+    """Return the name of a policy for messages."""
+    return policy if isinstance(policy, str) else getattr(policy, "__name__", type(policy).__name__)
+
+
+def validate_policy(policy: object) -> None:
+    """Raise ``Invalid`` unless ``policy`` is the name of a load-balancing policy or a function."""
+    # A client finds its view of a service by the policy, so the policy must be hashable.
+    is_function = callable(policy) and getattr(policy, "__hash__", None) is not None
+    if not (policy in POLICIES if isinstance(policy, str) else is_function):
+        raise Invalid(
+            f"The policy option must be one of {', '.join(POLICIES)}, or a hashable function, not "
+            f"{policy!r}." + did_you_mean(str(policy), POLICIES),
+            field="policy",
+        )
+
+
+def validate_keyed(policy: PolicyName | PolicyFunction) -> None:
+    """Raise ``Invalid`` unless the policy uses keys."""
+    if policy != "affinity":
+        raise Invalid(
+            f"The {name_of(policy)} policy does not use a key. Pass policy='affinity', or omit the "
+            "key.",
+            field="key",
+        )
