@@ -20,8 +20,8 @@ from tests.interop.deploy import support_page
 from tests.interop.deploy.fleet import START_TIMEOUT_S, Fleet, empty_fleet
 from tests.interop.deploy.rows import ROWS, TASKS, Row
 from tests.interop.deploy.trials import traffic
+from tests.support.callers import CALLERS, caller
 from tests.support.namespaces import Network, run_in_namespace
-from tests.unit.integrations.callers import CALLERS, caller
 from tests.unit.integrations.replicas import until
 
 ROLLING_RESTARTS = 3

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, fleet
 from tests.interop.deploy.rows import ROWS
-from tests.unit.integrations.callers import CALLERS, caller
+from tests.support.callers import CALLERS, caller
 from waypost.integrations._outbound.balancer import close_shared_clients
 
 CLIENTS = 8

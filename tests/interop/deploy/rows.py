@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tests.interop.deploy.fleet import COMMANDS
 from tests.interop.deploy.trials import GRPC_CALLERS
-from tests.unit.integrations.callers import CALLERS
+from tests.support.callers import CALLERS
 
 
 class Row(NamedTuple):

@@ -6,7 +6,7 @@ import pytest
 
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, empty_fleet, fleet
-from tests.unit.integrations.callers import caller
+from tests.support.callers import caller
 from tests.unit.integrations.replicas import until
 
 AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"

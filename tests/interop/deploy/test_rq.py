@@ -15,7 +15,8 @@ import rq
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from tests.unit.server.api.mounted import mounted
 
 PAGE = (ROOT / "docs/how-to/jobs-and-functions.md").read_text()

@@ -22,8 +22,9 @@ from tests.interop.deploy.fleet import (
     fleet,
 )
 from tests.interop.deploy.trials import restarts_and_faults, traffic
-from tests.unit.integrations.callers import caller
-from tests.unit.integrations.replicas import certified, until
+from tests.support.callers import caller
+from tests.support.replicas import certified
+from tests.unit.integrations.replicas import until
 
 UNIT = FILES["orders.service"].replace("/srv/orders/.venv/bin", str(PROGRAMS))
 STARTS = {

@@ -14,8 +14,8 @@ import pytest
 import waypost
 from tests.interop.deploy import posts
 from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet, fleet
+from tests.support.callers import caller
 from tests.support.ports import free_ports
-from tests.unit.integrations.callers import caller
 from tests.unit.integrations.replicas import until
 from waypost.integrations._inbound import gunicorn_workers
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers

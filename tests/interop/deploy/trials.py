@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, Fleet, fleet
-from tests.unit.integrations.callers import CALLERS, Call, Response, caller
+from tests.support.callers import CALLERS, Call, Response, caller
 from tests.unit.integrations.replicas import until
 
 SERVERS = ("uvicorn", "granian", "gunicorn", "hypercorn", "grpc.aio")

@@ -17,9 +17,9 @@ from types import SimpleNamespace
 import pytest
 
 import waypost
+from tests.support.callers import caller
 from tests.support.paths import ROOT
-from tests.unit.integrations.callers import caller
-from tests.unit.integrations.replicas import certified, replicas
+from tests.support.replicas import certified, replicas
 
 URL = "http://orders/items"
 

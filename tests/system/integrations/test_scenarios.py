@@ -17,7 +17,7 @@ from aiohttp import web
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
+from tests.support.callers import CALLERS, caller
 
 ADAPTERS = (*CALLERS, "grpc", "grpc.aio")
 SLOW_S = 1.3

@@ -19,8 +19,8 @@ import uvicorn
 
 import waypost
 from benchmarks.servers import ours
+from tests.support.callers import CALLERS, caller
 from tests.support.ports import free_ports
-from tests.unit.integrations.callers import CALLERS, caller
 from tests.unit.integrations.replicas import until
 
 SERVICES = [f"service-{number}" for number in range(12)]

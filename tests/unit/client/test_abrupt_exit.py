@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from tests.unit.server.api.mounted import mounted
 from waypost._client import service_cache
 from waypost._client.service_cache import ServiceCache

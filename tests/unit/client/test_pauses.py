@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import caller
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.callers import caller
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from waypost._client import pauses, service
 from waypost._client.registry import core_of
 from waypost._client.thread import client_loop_of

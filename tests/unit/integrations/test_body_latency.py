@@ -7,7 +7,7 @@ import httpx2
 import pytest
 
 import waypost
-from tests.unit.integrations.replicas import replicas
+from tests.support.replicas import replicas
 from waypost._client.service import StartedCall
 from waypost.integrations._outbound import open_body
 

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import caller
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.callers import caller
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from waypost.balance import Endpoint
 from waypost.testing._registry import TemporaryRegistry
 

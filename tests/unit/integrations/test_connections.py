@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import replicas
 from waypost.integrations._outbound import balanced_call, reuse
 
 each_caller = pytest.mark.parametrize("name", CALLERS)

@@ -13,7 +13,8 @@ from grpc import StatusCode
 
 import waypost
 import waypost.testing
-from tests.unit.integrations.replicas import Replicas, certified, replicas, until
+from tests.support.replicas import Replicas, certified, replicas
+from tests.unit.integrations.replicas import until
 
 KINDS = pytest.mark.parametrize("kind", ["blocking", "aio"])
 

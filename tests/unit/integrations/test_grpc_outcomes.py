@@ -13,7 +13,8 @@ import pytest
 from grpc import StatusCode
 
 import waypost
-from tests.unit.integrations.replicas import Replicas, replicas, until
+from tests.support.replicas import Replicas, replicas
+from tests.unit.integrations.replicas import until
 from tests.unit.integrations.test_grpc import call
 from tests.unit.integrations.test_open_bodies import Recorded
 

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 import waypost
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import Replicas, certified, replicas
 from tests.unit.integrations import test_grpc
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import Replicas, certified, replicas, until
+from tests.unit.integrations.replicas import until
 from waypost.integrations._outbound import hedged_call
 from waypost.testing._registry import TemporaryRegistry
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import certified, replicas, until
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import certified, replicas
+from tests.unit.integrations.replicas import until
 from waypost.integrations._outbound import instance_pools
 from waypost.testing._registry import TemporaryRegistry
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 import waypost
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 
 
 @pytest.mark.parametrize("library", ["httpx", "httpx2"])

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import replicas
 from tests.unit.test_simple import App
 from waypost._balance import pool
 from waypost._client.blocking import current_core

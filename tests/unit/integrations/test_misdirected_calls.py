@@ -14,9 +14,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import waypost
+from tests.support.callers import CALLERS, caller
 from tests.support.ports import free_ports
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas
+from tests.support.replicas import replicas
 from tests.unit.integrations.test_grpc import call as call_grpc
 from waypost.integrations._inbound import target_check
 from waypost.integrations._inbound.own_address import Listening

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import caller
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.callers import caller
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 
 pytestmark = pytest.mark.parametrize(
     "name", ["httpx", "httpx2 async", "requests", "urllib3", "aiohttp"]

@@ -3,8 +3,8 @@
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import replicas
 from waypost.integrations._outbound import service_names
 
 

@@ -12,8 +12,9 @@ import httpx2
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from waypost.simple import ServiceConsumer, ServiceRegistry
 from waypost.testing._registry import TemporaryRegistry
 

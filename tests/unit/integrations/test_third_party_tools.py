@@ -11,7 +11,7 @@ import requests
 import urllib3
 
 import waypost
-from tests.unit.integrations.replicas import replicas
+from tests.support.replicas import replicas
 from tests.unit.integrations.test_grpc_outcomes import servers
 
 

@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import Replicas, certified, replicas
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import Replicas, certified, replicas
 from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceRegistry

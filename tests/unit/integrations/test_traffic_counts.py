@@ -9,8 +9,9 @@ import httpx2
 import pytest
 
 import waypost
-from tests.unit.integrations.callers import CALLERS, caller
-from tests.unit.integrations.replicas import replicas, until
+from tests.support.callers import CALLERS, caller
+from tests.support.replicas import replicas
+from tests.unit.integrations.replicas import until
 from tests.unit.integrations.test_grpc import call as call_grpc
 from tests.unit.integrations.test_grpc_outcomes import servers, streams
 from waypost._client.traffic import FAILED, UNTIMED

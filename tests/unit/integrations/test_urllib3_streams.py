@@ -4,7 +4,7 @@ import asyncio
 import io
 
 import waypost
-from tests.unit.integrations.replicas import replicas
+from tests.support.replicas import replicas
 
 
 async def test_streamed_response_can_be_read_as_text() -> None:

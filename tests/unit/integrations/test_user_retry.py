@@ -9,7 +9,7 @@ import requests
 from urllib3 import Retry
 
 import waypost
-from tests.unit.integrations.replicas import Replicas, replicas
+from tests.support.replicas import Replicas, replicas
 
 pytestmark = pytest.mark.parametrize("library", ["requests", "urllib3"])
 
