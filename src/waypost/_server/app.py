@@ -21,7 +21,6 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import open_node
-from waypost._server.cluster.traffic_relay import TrafficRelay
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.checks.probe import Probes
@@ -118,7 +117,6 @@ class Server:
         self._on_fatal = on_fatal or _log_fatal
         self._listeners: list[Listener] = []
         self._links: SiteLinks | None = None
-        self._relay: TrafficRelay | None = None
         self._checks: CheckRunner | None = None
         self._certificate: ServerCertificate | None = None
         self._is_tls_started = False
@@ -203,8 +201,6 @@ class Server:
         links, self._links = self._links, None
         if links is not None:
             await links.close()
-        if self._relay is not None:
-            await self._relay.close()
 
     async def _open_node(self) -> tuple[NativePort, ClientCertificates]:
         """Open the native-protocol port and start the node. Close the port if startup fails."""
@@ -259,8 +255,6 @@ class Server:
             config, self.node, self.registry, port, self.native, client_certificates, self.addresses
         )
         Monitor(self.node)
-        if self.node.peers is None and self.node.engine.status.engine == "etcd":
-            self._relay = TrafficRelay(self.node, config.node.address or self.native_address)
         await self._start_listeners([NativeListener(self._context)])
         probes = Probes(dialer, Scripts() if config.check_scripts else None)
         self._checks = CheckRunner(self.node, probes, files=self.node.files.max)

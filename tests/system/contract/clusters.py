@@ -100,10 +100,6 @@ class Cluster:
         address = self.addresses[name] if name else self.address
         return connect(address, timeout=timeout, cache_dir=None)
 
-    def drain_scope(self, name: str) -> tuple[str, ...]:
-        """The nodes whose watchers a drain at ``name`` waits for."""
-        return self.names if self.engine.speaks else (name,)
-
     @contextlib.asynccontextmanager
     async def peer(self, name: str, client: str = "") -> AsyncIterator[Peer]:
         """A raw connection to a node, greeted as soon as it takes clients."""
@@ -183,6 +179,7 @@ class Cluster:
                 assert isinstance(engine, MemberEngine)
                 assert isinstance(engine._external, EtcdEpoch)
                 _crash(node, engine._external)
+                await node.node.peers.close()
             else:
                 await node.node.stop()
 

@@ -23,8 +23,6 @@ class Engine(msgspec.Struct, frozen=True, kw_only=True):
     """What was acknowledged outlives a restart of all nodes."""
     outlives: int = 0
     """So many nodes may be lost, and the others go on."""
-    speaks: bool = True
-    """Its nodes speak to each other, and a drain waits for the watchers of all of them."""
     asks: str = ""
     """Whose majority confirms a write: ``nodes``, ``etcd``, or nobody's."""
 
@@ -37,7 +35,7 @@ ENGINES = (
     Engine(name="local", nodes=("a",)),
     Engine(name="raft", outlives=1, asks="nodes"),
     Engine(name="paxos", outlives=1, asks="nodes"),
-    Engine(name="etcd", nodes=("a", "b"), elects=False, speaks=False, outlives=1, asks="etcd"),
+    Engine(name="etcd", nodes=("a", "b"), elects=False, outlives=1, asks="etcd"),
 )
 KEEPING = [engine for engine in ENGINES if engine.keeps]
 OF_SEVERAL = [engine for engine in ENGINES if len(engine.nodes) > 1]

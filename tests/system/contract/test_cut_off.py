@@ -149,9 +149,8 @@ async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, servi
     assert int(read["x-consul-lastcontact"]) > 2_000
     assert read["x-consul-effective-consistency"] == "stale"
     assert read["x-consul-knownleader"] == "false"
-    if node.peers is not None:
-        state = await rough.up[name].registry.cluster(ClusterRequest("status"))
-        assert state.unready_reason.startswith(message)
+    state = await rough.up[name].registry.cluster(ClusterRequest("status"))
+    assert state.unready_reason.startswith(message)
     with pytest.raises(CutOff, match="try another node"):
         await node.freshness.require_majority()
 
@@ -198,7 +197,7 @@ def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
 ) -> None:
     name = rough.names[0]
     node = rough.up[name].node
-    command_lines = [["status"], ["cluster", "status"]][: 1 if node.peers is None else 2]
+    command_lines = [["status"], ["cluster", "status"]]
 
     def run(request: list[str]) -> tuple[int, str]:
         arguments = [*request, "--server", rough.addresses[name]]

@@ -165,7 +165,7 @@ async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
     node = cluster.up[cluster.names[0]].node
     attachment = node.catalog.sessions.find(f"holder:{holder}")
 
-    for name in cluster.drain_scope(cluster.names[0]):
+    for name in cluster.names:
         await cluster.up[name].node.barrier()
         await keys(cluster, name).renew(holder)
 

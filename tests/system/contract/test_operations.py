@@ -129,8 +129,7 @@ async def test_a_drain_returns_when_all_watchers_have_seen_it_and_not_before(
     here = cluster.names[-1]
     async with cluster.client(here) as provider, contextlib.AsyncExitStack() as stack:
         draining = await provider.register(service, port=80, id="o1")
-        drain_scope = cluster.drain_scope((await provider.status()).node)
-        peers = [await stack.enter_async_context(cluster.peer(name)) for name in drain_scope]
+        peers = [await stack.enter_async_context(cluster.peer(name)) for name in cluster.names]
         followers = [await watched(peer, service) for peer in peers]
 
         async def confirm(follower: Follower) -> None:
@@ -154,13 +153,12 @@ async def test_a_drain_tells_of_a_watcher_that_does_not_confirm_at_whichever_nod
     here = cluster.names[-1]
     async with cluster.client(here) as provider, contextlib.AsyncExitStack() as stack:
         draining = await provider.register(service, port=80, id="o1")
-        drain_scope = cluster.drain_scope((await provider.status()).node)
-        for name in drain_scope:
+        for name in cluster.names:
             await watched(await stack.enter_async_context(cluster.peer(name)), service)
 
         drained = await draining.drain(deadline=0.1)
 
-        assert (drained.watchers, drained.unseen) == (len(drain_scope), len(drain_scope))
+        assert (drained.watchers, drained.unseen) == (len(cluster.names), len(cluster.names))
 
 
 async def test_a_query_finds_those_that_meet_every_condition(

@@ -139,7 +139,7 @@ class Writer:
 
 
 async def opened(settings: EtcdSettings, name: str, client: EtcdClient) -> Writer:
-    cluster, epoch = await find_epoch(client, settings.prefix, name)
+    cluster, epoch = await find_epoch(client, settings.prefix)
     found = await open_epoch(client, settings.prefix, cluster, epoch, name, lambda: dump(Catalog()))
     follower = RecordingFollower()
     log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, follower)

@@ -82,7 +82,7 @@ def test_another_seal_leads_to_another_log() -> None:
 
 async def test_the_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
-    await find_epoch(client, settings.prefix, "somebody")
+    await find_epoch(client, settings.prefix)
 
     with pytest.raises(Invalid, match="used by another registry"):
         await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE)

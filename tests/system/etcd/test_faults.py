@@ -148,7 +148,7 @@ async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(
         async with writer(settings):
             pass
     client = EtcdClient(settings)
-    await find_epoch(client, settings.prefix, "a", accept_restored=True)
+    await find_epoch(client, settings.prefix, accept_restored=True)
     client.close()
     async with writer(settings) as a:
         assert a.follower.payloads == [b"1"]

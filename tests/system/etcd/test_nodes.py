@@ -3,8 +3,7 @@
 import asyncio
 
 from tests.system.etcd.world import member, until
-from waypost._protocol.versions import NEWEST, V1, Build
-from waypost._server.interop.etcd import rpc
+from waypost._protocol.versions import NEWEST
 from waypost._server.interop.etcd.settings import EtcdSettings
 
 
@@ -68,14 +67,11 @@ async def test_nodes_that_begin_at_once_begin_one_registry(settings: EtcdSetting
 async def test_nodes_learn_the_cluster_version_and_each_others_builds(
     settings: EtcdSettings,
 ) -> None:
-    async with member(settings, "a") as a, member(settings, "b") as b:
-        # A node from before cluster versions creates only its liveness key.
-        await a.part.client.txn([], [rpc.put(a.part.keys.living("old"), b"")])
+    async with member(settings, "a"), member(settings, "b") as b:
         builds = b.node.cluster_version.builds
-        await until(lambda: len(builds()) == 3 and b.node.catalog.version == NEWEST)
+        await until(lambda: len(builds()) == 2 and b.node.catalog.version == NEWEST)
 
         assert builds()["a"].max_cluster_version == NEWEST
-        assert builds()["old"] == Build("0.1.0", V1)
 
 
 async def test_a_node_over_etcd_is_ready_without_a_leader(settings: EtcdSettings) -> None:

@@ -25,7 +25,7 @@ async def test_an_old_registry_in_etcd_keeps_its_registrations_and_takes_more(
         ]
         await client.txn([], puts)
     # This is another etcd than the one that it was written to.
-    await find_epoch(client, settings.prefix, "a", accept_restored=True)
+    await find_epoch(client, settings.prefix, accept_restored=True)
     client.close()
     async with member(settings) as a:
         assert (a.node.revision, set(a.local())) == (2, {"o-1", "o-2"})

@@ -43,4 +43,4 @@ async def test_every_key_in_etcd_is_on_the_page(settings: EtcdSettings) -> None:
 def _pattern(key: str) -> str:
     key = re.sub(r"/\d{6}$", "/<n>", key)
     key = re.sub(r"/[0-9A-Z]{26}", "/<ulid>", key)
-    return re.sub(r"^(owner|alive|build)/.*", r"\1/<node>", key)
+    return re.sub(r"^(owner|alive)/.*", r"\1/<node>", key)

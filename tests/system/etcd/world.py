@@ -5,7 +5,9 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 
 from waypost._protocol.wire import Resolve
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.app import Server
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -49,11 +51,13 @@ class Member:
 @contextlib.asynccontextmanager
 async def member(settings: EtcdSettings, name: str = "a") -> AsyncIterator[Member]:
     failures: list[BaseException] = []
-    node = await open_node(NodeConfig(name=name, etcd=settings), on_fatal=failures.append)
+    config = ServerConfig(node=NodeConfig(name=name, etcd=settings), native_port=0, http_port=None)
+    server = Server(config, on_fatal=failures.append)
+    await server.start()
     try:
-        yield Member(node, failures)
+        yield Member(server.node, failures)
     finally:
-        await node.stop()
+        await server.stop()
 
 
 async def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:

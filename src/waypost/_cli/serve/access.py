@@ -126,7 +126,7 @@ async def _invites(node: Node) -> list[str]:
     Return an empty list if the cluster already has other members or cannot be joined.
     """
     is_alone = node.engine.status.members == (node.name,)
-    if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
+    if not (is_alone and node.settings.data_dir and node.fingerprint and node.settings.address):
         return []
     invites = [generate_invite(), generate_invite()]
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]

@@ -26,7 +26,7 @@ from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
-from waypost.errors import Invalid, TimedOut, Unavailable, WaypostError, none_of
+from waypost.errors import Invalid, Rejected, TimedOut, Unavailable, WaypostError, none_of
 
 log = logging.getLogger("waypost.cluster")
 
@@ -109,7 +109,9 @@ class Membership:
         security: ClusterSecurity,
         *,
         clock: Callable[[], int],
+        reported_positions: Callable[[], dict[int, int]],
     ) -> None:
+        self._reported_positions = reported_positions
         self._me = me
         self._engine = engine
         self._peers = peers
@@ -127,11 +129,12 @@ class Membership:
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Handle a local client's membership request, forwarding it to the leader if necessary."""
         if request.operation != "status":
+            self._require_disk()
             await self._until(lambda: self._engine.member_status.leader != 0, LEADERLESS_S)
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
             return await self._perform(request)
-        if request.operation == "status" and not self._peers.is_up(leader):
+        if request.operation == "status" and not (self._me.has_disk and self._peers.is_up(leader)):
             return self.state()
         if leader == 0:
             raise Unavailable(
@@ -141,6 +144,13 @@ class Membership:
         within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return wire.decode_cluster_state(body)
+
+    def _require_disk(self) -> None:
+        if not self._me.has_disk:
+            raise Rejected(
+                f"Node {self._me.name} has no data directory, so it cannot change the members or "
+                "the engine. To add or remove a diskless node, start or stop it."
+            )
 
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         request = wire.decode_cluster_request(body)
@@ -325,6 +335,7 @@ class Membership:
         return {**settings, ETCD: ids[0]}
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        self._require_disk()
         assert self.external_logs is not None, (
             "external_logs must be set on a node with a data directory"
         )
@@ -423,7 +434,7 @@ class Membership:
     def _learner(self, name: str) -> PeerHello:
         members = self._engine.member_status.epoch.members
         found = [each for each in self._peers.present if each.name == name]
-        found = [each for each in found if each.nid not in members]
+        found = [each for each in found if each.nid not in members and each.has_disk]
         if not found:
             if any(peer.name == name for peer in members.values()):
                 raise Invalid(f"Node {name!r} is already a member.", field="name")
@@ -437,19 +448,16 @@ class Membership:
     def state(self) -> ClusterState:
         """Return the cluster's state as seen by this node."""
         status, me = self._engine.member_status, self._me
-        epoch = status.epoch
+        epoch, members = status.epoch, self._engine.members
         learners = {
             hello.nid: _peer(hello)
-            for hello in self._peers.present
-            if hello.nid not in epoch.members
+            for hello in (*self._peers.present, me)
+            if hello.nid not in members
         }
-        if me.nid not in epoch.members:
-            learners[me.nid] = _peer(me)
-        matches = dict(status.matches)
-        matches[me.nid] = status.durable
+        matches = self._reported_positions() | dict(status.matches) | {me.nid: status.durable}
         views = [
-            self._view(nid, peer, nid in epoch.members, status, matches.get(nid, 0))
-            for nid, peer in [*epoch.members.items(), *learners.items()]
+            self._view(nid, peer, nid in members, status, matches.get(nid, 0))
+            for nid, peer in (members | learners).items()
         ]
         leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
         return ClusterState(
@@ -513,8 +521,8 @@ class Membership:
         if status.leader != self._me.nid:
             raise Unavailable("The leader has just changed. Try again.")
         hello = self._peers.hello_of(src)
-        if hello is None or not hello.address:
-            raise Unavailable("The joining node is not connected or has no address.")
+        if hello is None or not (hello.address and hello.has_disk):
+            raise Unavailable("The joining node is not connected, or has no address or no disk.")
         async with self._one_at_a_time:
             members = self._engine.member_status.epoch.members
             if src in members:

@@ -107,7 +107,7 @@ class PeerHealth:
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report, now_ns = _decode_report(body), self._clock()
-        if src in self._engine.member_status.epoch.members:
+        if src in self._engine.members:
             self._reports[src] = now_ns, report
             if report.cluster_ms:
                 self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
@@ -119,7 +119,7 @@ class PeerHealth:
         was_stalled, self._checked_ns = now_ns - self._checked_ns > AWAY_NS, now_ns
         if was_stalled:
             return  # The peers' messages are still waiting to be read.
-        members = self._engine.member_status.epoch.members
+        members = self._engine.members
         self._reports = {
             nid: each for nid, each in self._reports.items() if now_ns - each[0] <= AWAY_NS
         }
@@ -152,13 +152,16 @@ class PeerHealth:
         applied = (report.applied for _, report in self._reports.values())
         return max((self._engine.member_status.commit, *applied))
 
+    def reported_positions(self) -> dict[int, int]:
+        """Return the index up to which each member has recently reported to have the log."""
+        return {nid: min(each.applied, each.durable) for nid, (_, each) in self._reports.items()}
+
     def _positions(self) -> dict[int, int]:
         """Return the index up to which this node and each reachable peer have the log."""
         status = self._engine.member_status
         # Older nodes send no reports, so fall back to the leader's record of their progress.
         positions = dict(status.matches) if status.role == "leader" else {}
-        for nid, (_, report) in self._reports.items():
-            positions[nid] = min(report.applied, report.durable)
+        positions |= self.reported_positions()
         reachable = self._connected_ns.keys() - self._unreachable
         own = min(self._engine.applied, status.durable)
         members = {nid: positions[nid] for nid in positions.keys() & reachable}
@@ -167,7 +170,7 @@ class PeerHealth:
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the unreachable members, the broken links and the lagging nodes."""
-        members = self._engine.member_status.epoch.members
+        members = self._engine.members
         for nid in members.keys() & self._unreachable:
             yield self._link_problem(self._me, nid, members)
         for src, (_, report) in self._reports.items():
@@ -190,7 +193,7 @@ class PeerHealth:
 
     def clock_problems(self) -> Iterator[NodeProblem]:
         """Yield a problem for each member whose wall clock differs from this node's."""
-        members, own_ms = self._engine.member_status.epoch.members, self._node.wall_ms()
+        members, own_ms = self._engine.members, self._node.wall_ms()
         for nid, wall_ms in self._wall_clocks_ms().items():
             skew_s = abs(wall_ms - own_ms) // 1000
             if skew_s >= CLOCK_POOR_S and nid in members:

@@ -8,11 +8,11 @@ from functools import partial
 import msgspec
 
 from waypost._consensus.core.epoch import encode_epoch
-from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.versions import V3, Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
+from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import (
@@ -26,7 +26,6 @@ from waypost._server.cluster.peer_calls import (
 )
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
-from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.features.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.pki.node_keys import peer_credentials
@@ -36,15 +35,8 @@ from waypost._server.transport.peer_frames import (
     CALL,
     CALL_FAULT,
     CLIENTS,
-    FORWARD,
-    FORWARD_FAILED,
-    MEMBER,
     PEER_PING,
     PEER_VERSION,
-    STREAM_BEGIN,
-    STREAM_DONE,
-    STREAM_END,
-    STREAM_WANT,
     BootstrapResponse,
     PeerHello,
 )
@@ -67,12 +59,13 @@ class Cluster:
         me: PeerHello,
         node: Node,
         engine: MemberEngine,
-        snapshots: SnapshotStore,
+        snapshots: SnapshotStore | None,
         addresses: dict[int, str],
         *,
         clock: Callable[[], int],
         random: Callable[[], float],
     ) -> None:
+        """Start connecting to the peers. ``snapshots`` is None on a diskless node."""
         self._me = me
         self._node = node
         self._engine = engine
@@ -81,17 +74,22 @@ class Cluster:
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
-        self.membership = Membership(me, engine, self.peers, self.calls, self.security, clock=clock)
-        self._snapshot_sender = SnapshotSender(
-            snapshots, self.peers.send, engine.snapshot_sent, engine.snapshot_damaged, self.name_of
-        )
-        self._snapshot_receiver = SnapshotReceiver(
-            snapshots, self.peers.send, engine.snapshot_staged, self.name_of
-        )
-        self._snapshot_receiver.is_allowed = lambda: not engine.is_taking_snapshot
-        node.problems.watch(self._snapshot_receiver.task, "snapshot receiver")
-        self._rebalance = ClientRebalance()
         self._health = PeerHealth(node, engine, self.peers, self.calls)
+        self.membership = Membership(
+            me,
+            engine,
+            self.peers,
+            self.calls,
+            self.security,
+            clock=clock,
+            reported_positions=self._health.reported_positions,
+        )
+        self._replication = (
+            None
+            if snapshots is None
+            else LogReplication(node, engine, snapshots, self.peers, self.name_of)
+        )
+        self._rebalance = ClientRebalance()
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
         node.agreed_wall_s = self._health.median_wall_s
@@ -112,7 +110,7 @@ class Cluster:
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
         node.attach_peers(self)
-        engine.attach(self)
+        engine.on_change.append(self._reconnect)
 
     def join(self) -> None:
         """Start a task that sends a join request once this node has caught up with the log."""
@@ -124,7 +122,8 @@ class Cluster:
         self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
-        self.want({nid: peer.address for nid, peer in self._engine.member_status.peers.items()})
+        address_of, peers = self._search.address_of, self._engine.peers
+        self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
 
     def _start(self, work: Coroutine[object, None, None], name: str) -> None:
         self._tasks.append(self._node.problems.watch(asyncio.create_task(work), name))
@@ -135,8 +134,8 @@ class Cluster:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.calls.close()
-        await self._snapshot_sender.close()
-        await self._snapshot_receiver.close()
+        if self._replication is not None:
+            await self._replication.close()
         await self.peers.close()
 
     async def hand_over(self) -> None:
@@ -145,10 +144,7 @@ class Cluster:
 
     def name_of(self, nid: int) -> str:
         """Return the name of a node for use in messages, or its id if no name is known."""
-        status = self._engine.member_status
-        known = self.peers.hello_of(nid) or (
-            status.epoch.sources | status.peers | status.epoch.members
-        ).get(nid)
+        known = self.peers.hello_of(nid) or self._engine.peers.get(nid)
         return f"{nid:08x}" if known is None else known.name
 
     async def call_owner(self, name: str, session: str) -> None:
@@ -215,7 +211,7 @@ class Cluster:
 
     def _relay_traffic(self, body: bytes) -> None:
         # Learners are not connected to each other, so one member relays a learner's reports.
-        members, nids = self._engine.member_status.epoch.members, self._traffic_peers()
+        members, nids = self._engine.members, self._traffic_peers()
         helpers = [] if self._me.nid in members else [nid for nid in nids if nid in members][:1]
         for nid in nids:
             self.calls.send_oneway(nid, LEARNER_TRAFFIC if nid in helpers else TRAFFIC, body)
@@ -237,35 +233,12 @@ class Cluster:
         state = await self.membership.handle(request)
         return msgspec.structs.replace(state, unready_reason=self._node.unready_reason)
 
-    # Called by the engine
-
-    def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
-        """Send consensus messages to peers. Messages that cannot be sent now are dropped."""
-        send = self.peers.send
-        for nid, message in messages:
-            send(nid, MEMBER, encode_message(message))
-        self.peers.flush()
-
-    def want(self, addresses: dict[int, str]) -> None:
-        """Maintain connections to the given nodes."""
-        self.peers.want({nid: self._search.address_of(nid, at) for nid, at in addresses.items()})
-
-    def send_snapshot(self, nid: int, index: int) -> None:
-        """Send the newest snapshot to a peer."""
-        self._snapshot_sender.begin(nid, index, self._engine.member_status.epoch)
-
-    @property
-    def is_taking(self) -> bool:
-        """Whether this node is receiving a snapshot from a peer."""
-        return self._snapshot_receiver.is_busy
-
     # Called by the node
 
     def last_contact_ns(self, name: str) -> int:
         """Return the time of the last message from the named node, or 0 if there was none."""
         peers = self.peers
-        epoch = self._engine.member_status.epoch
-        nids = [nid for nid, peer in epoch.members.items() if peer.name == name]
+        nids = [nid for nid, peer in self._engine.members.items() if peer.name == name]
         nids += [hello.nid for hello in peers.present if hello.name == name]
         return max((peers.last_contact_ns(nid) for nid in nids), default=0)
 
@@ -292,7 +265,7 @@ class Cluster:
 
     def validate_peer(self, nid: int, key: bytes) -> None:
         """Raise ``Invalid`` unless ``key`` is authorized for the node id ``nid``."""
-        self._node.catalog.trust.validate_peer(nid, key, self._engine.member_status.epoch.members)
+        self._node.catalog.trust.validate_peer(nid, key, self._engine.members)
 
     @property
     def removal(self) -> str:
@@ -305,13 +278,18 @@ class Cluster:
         self.peers.require_secret(credentials)
         request = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(request.nid, credentials.key)
+        self.security.require_joinable()
         status = self._engine.member_status
         if not request.has_cluster:
             log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
         addresses = dict(self._addresses)
-        addresses |= {hello.nid: hello.address for hello in self.peers.present if hello.address}
+        addresses |= {
+            hello.nid: hello.address
+            for hello in self.peers.present
+            if hello.address and hello.has_disk
+        }
         addresses[self._me.nid] = self._me.address
         response = BootstrapResponse(
             PEER_VERSION,
@@ -332,33 +310,26 @@ class Cluster:
     # Called by the peer transport
 
     def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
-        """Dispatch a batch of frames, passing all consensus messages to the engine in one call."""
-        engine = self._engine
-        messages: list[PeerMessage] = []
+        """Dispatch a batch of frames. Log frames from or to a diskless node are dropped."""
+        log_frames: list[tuple[int, int, bytes]] = []
         try:
-            for kind, _, body in frames:
-                if kind == MEMBER:
-                    messages.append(decode_message(body))
+            for frame in frames:
+                if frame[0] in LOG_FRAMES:
+                    log_frames.append(frame)
                 else:
-                    self._take_frame(src, kind, body)
-            if messages:
-                engine.receive(src, messages)
+                    self._take_frame(src, frame[0], frame[2])
+            hello = self.peers.hello_of(src)
+            if log_frames and self._replication is not None and (hello is None or hello.has_disk):
+                self._replication.take(src, log_frames)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise ProtocolViolation(str(error)) from error
 
     def _take_frame(self, src: int, kind: int, body: bytes) -> None:
-        node = self._node
-        if FORWARD <= kind <= FORWARD_FAILED:
-            node.writes.take(src, kind, body)
-        elif CALL <= kind <= CALL_FAULT:
+        if CALL <= kind <= CALL_FAULT:
             self.calls.take(src, kind, body)
-        elif kind in (STREAM_WANT, STREAM_DONE):
-            self._snapshot_sender.take(src, kind, body)
-        elif STREAM_BEGIN <= kind <= STREAM_END:
-            self._snapshot_receiver.take(src, kind, body)
         elif kind == CLIENTS:
             hello = self.peers.hello_of(src)
-            if hello is not None and hello.address in node.native_addresses:
+            if hello is not None and hello.address in self._node.native_addresses:
                 clients = peer_frames.decode_clients(body)
                 self._rebalance.reported(hello.address, clients, self._clock())
         elif kind != PEER_PING:
@@ -376,7 +347,8 @@ class Cluster:
     def peer_left(self, src: int) -> None:
         """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
-        self._snapshot_sender.lost(src)
+        if self._replication is not None:
+            self._replication.lost(src)
 
     def peer_gone(self, src: int) -> None:
         """Notify the engine that a peer's process appears to have exited."""

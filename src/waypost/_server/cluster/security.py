@@ -82,6 +82,8 @@ class ClusterSecurity:
         Return the names of the nodes to which the secret had to be sent in plaintext.
         """
         known = self._keys.present or self._keys.given
+        if known is None:
+            self._require_disks()
         secret = known or ClusterSecret(generate_cluster_secret())
         lacking = {
             nid: name
@@ -101,6 +103,7 @@ class ClusterSecurity:
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]:
         """Replace the cluster secret, and return the names of the peers that received it."""
+        self._require_disks()
         secret, previous = ClusterSecret(text or generate_cluster_secret()), self._keys.fingerprint
         if secret.fingerprint == previous:
             return []
@@ -125,6 +128,17 @@ class ClusterSecurity:
         keys = (self._keys.key_hash, *(trust.key_of(nid, epoch.members) for nid in others))
         await self._commit_secret(RotateSecret(secret.fingerprint, previous, keys, epoch.number))
         return list(others.values())
+
+    def _require_disks(self) -> None:
+        """Raise ``Rejected`` if a member would forget a new secret when it restarts."""
+        stored = self._engine.member_status.epoch.members
+        names = sorted(peer.name for nid, peer in self._engine.members.items() if nid not in stored)
+        if names:
+            raise Rejected(
+                f"A new secret cannot be stored on the diskless nodes ({', '.join(names)}). Stop "
+                "them, change the secret on any nodes that have a data directory, and start them "
+                "with the new --secret-file."
+            )
 
     def _recipients(self, without: tuple[str, ...], learners: tuple[str, ...]) -> dict[int, str]:
         members = self._other_members()
@@ -157,7 +171,7 @@ class ClusterSecurity:
             operator.changes_of_secret -= 1
 
     def _other_members(self) -> dict[int, str]:
-        members, me = self._engine.member_status.epoch.members, self._peers.me
+        members, me = self._engine.members, self._peers.me
         if me.nid not in members:
             raise Rejected(
                 f"Node {me.name} is a learner and cannot change the secret. Send the request "
@@ -166,7 +180,7 @@ class ClusterSecurity:
         return {nid: peer.name for nid, peer in members.items() if nid != me.nid}
 
     def _learners(self) -> dict[int, str]:
-        members = self._engine.member_status.epoch.members
+        members = self._engine.members
         return {hello.nid: hello.name for hello in self._peers.present if hello.nid not in members}
 
     async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
@@ -219,6 +233,15 @@ class ClusterSecurity:
         return encode(self._node.connection_tracker.unsecured(body.decode()))
 
     # Node keys
+
+    def require_joinable(self) -> None:
+        """Raise ``Invalid`` if this node has no copy of the log to send to a joining node."""
+        if not self._peers.me.has_disk:
+            raise Invalid(
+                f"Node {self._node.name} has no data directory, so no node can join through it. "
+                "Start the new node with the same --etcd and --secret-file instead.",
+                field="join",
+            )
 
     async def admit(self, invited: Invited, address: str) -> Admitted:
         """Redeem an invite and return the cluster secret, or raise ``Rejected``."""
@@ -280,8 +303,10 @@ class ClusterSecurity:
         trust, status, me = self._node.catalog.trust, self._engine.member_status, self._peers.me
         epoch = status.epoch
         nodes = {nid: (peer.key, peer.name) for nid, peer in epoch.members.items()}
-        nodes |= {hello.nid: (hello.key, hello.name) for hello in self._peers.present}
-        nodes[me.nid] = self._keys.key_hash, me.name
+        # A diskless node has a new key after every start, and publishes that key in etcd instead.
+        nodes |= {each.nid: (each.key, each.name) for each in self._peers.present if each.has_disk}
+        if me.has_disk:
+            nodes[me.nid] = self._keys.key_hash, me.name
         known = {b"", *trust.dismissed, *(key for key, node in trust.admitted.items() if node.nid)}
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known

@@ -181,11 +181,13 @@ async def _open_over_etcd(
         await require_private(etcd, "start this node with --insecure")
     with contextlib.closing(EtcdClient(etcd)) as client:
         cluster, epoch = await find_epoch(
-            client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
+            client, etcd.prefix, accept_restored=config.accept_data_loss
         )
         registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
-    node = new_node(registry_id or cluster, Catalog(version=V1))
-    me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
+    node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))
+    # A new id for every process lets the peers distinguish it from an earlier one with this name.
+    hello = _hello(config, node, cluster, generate_nid(), has_disk=False)
+    me = Participant(min(epoch.members), node, hello)
     external_logs = EtcdLogs(me, etcd, config.settings)
     boot, member_time = Boot(epoch=epoch), MemberTime(clock)
     engine = _engine(
@@ -195,9 +197,12 @@ async def _open_over_etcd(
         assert external_logs.present is not None
         await external_logs.present.enter(engine)
         is_new = not (node.revision or await external_logs.present.node_leases.any_is_alive())
+        _require_secret(node)
     except BaseException:
         await engine.stop()
         raise
+    Cluster(hello, node, engine, None, {}, clock=clock, random=random)
+    node.on_new_access.append(partial(_stop_without_secret, node, engine))
     engine.start()
     external_logs.attach(engine)
     node.start(
@@ -208,6 +213,41 @@ async def _open_over_etcd(
     if is_new:
         node.cluster_version.initialize(NEWEST)
     return node
+
+
+def _require_secret(node: Node) -> None:
+    """Raise ``Invalid`` if a diskless node lacks the secret of a secured registry.
+
+    Such a node would accept unauthenticated peers, and peers are trusted with all data.
+    """
+    if node.catalog.mode != "open" and not node.fingerprint:
+        raise Invalid(
+            "The registry in etcd is secured, but this node does not have the cluster secret. "
+            "Start the node with --secret-file.",
+            field="secret",
+        )
+
+
+def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
+    try:
+        _require_secret(node)
+    except Invalid as error:
+        engine.fail(error)
+
+
+def _hello(config: NodeConfig, node: Node, cluster: str, nid: int, *, has_disk: bool) -> PeerHello:
+    """Build the message with which a node identifies itself to its peers."""
+    return PeerHello(
+        PEER_VERSION,
+        cluster,
+        int(node.cluster, 16),
+        nid,
+        config.name,
+        secrets.randbits(63),
+        config.address,
+        build=own_build(),
+        has_disk=has_disk,
+    )
 
 
 def _validate(config: NodeConfig) -> None:
@@ -290,24 +330,14 @@ def _open(
         _update_identity(disk, identity, boot, node.keys.fingerprint)
         applied = boot.snap.index
         member_time = MemberTime(clock)
-        taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
-        external_logs = EtcdLogs(taking_part, config.etcd, config.settings)
+        hello = _hello(config, node, identity.cluster, me, has_disk=True)
+        external_logs = EtcdLogs(Participant(me, node, hello), config.etcd, config.settings)
         engine = _engine(
             config, boot, me, lineage, applied, storage, node, member_time, external_logs, on_fatal
         )
     except BaseException:
         storage.close()
         raise
-    hello = PeerHello(
-        PEER_VERSION,
-        identity.cluster,
-        lineage,
-        me,
-        config.name,
-        secrets.randbits(63),
-        config.address,
-        build=own_build(),
-    )
     cluster = Cluster(
         hello, node, engine, snapshots, identity.addresses, clock=clock, random=random
     )

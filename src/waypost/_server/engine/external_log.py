@@ -7,10 +7,9 @@ implementation.
 from collections.abc import Iterator
 from typing import Protocol
 
-from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import Build
 
 
 class ExternalLog(Protocol):
@@ -47,13 +46,8 @@ class ExternalLog(Protocol):
         ...
 
     @property
-    def live_nodes(self) -> dict[str, str]:
-        """The address of each node that is connected to the log, by name."""
-        ...
-
-    @property
-    def builds(self) -> dict[str, Build]:
-        """The build of each node that is connected to the log, by name."""
+    def members(self) -> dict[int, Peer]:
+        """The epoch's members that have a disk, and the running diskless nodes, by node id."""
         ...
 
     def problems(self) -> Iterator[NodeProblem]:

@@ -16,7 +16,6 @@ from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import Build
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
@@ -85,6 +84,8 @@ class MemberEngine:
         self._time = time_of_member
         self._external_logs = external_logs
         self._peers: LogPeers | None = None
+        self.on_change: list[Callable[[], None]] = []
+        """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
         self._fresh_ns, self._fresh_at_ns = member.status.fresh, time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
         self._changes: dict[int, asyncio.Future[None]] = {}
@@ -110,7 +111,7 @@ class MemberEngine:
         self._snapshots = OwnSnapshots(self._driver, sink, storage, self._disk, self._run)
 
     def attach(self, peers: LogPeers) -> None:
-        """Set the connections used to reach other nodes."""
+        """Set the connections that replicate the log. A node without a disk has none."""
         self._peers = peers
 
     def start(self) -> None:
@@ -132,10 +133,8 @@ class MemberEngine:
         epoch = status.epoch
         peers = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
         leader = peers.get(status.leader) if external is None else None
-        members = {peer.name: peer.address for peer in epoch.members.values()}
-        if external is not None and self._storage is None:
-            # Nodes without a disk have no fixed membership, so list all live nodes.
-            members = external.live_nodes
+        nodes = epoch.members if external is None else external.members
+        members = {peer.name: peer.address for peer in nodes.values()}
         is_writable = self._writable and (external is None or external.is_writable)
         return EngineStatus(
             engine=epoch.engine,
@@ -156,9 +155,18 @@ class MemberEngine:
         return self._member.status
 
     @property
-    def external_builds(self) -> dict[str, Build]:
-        """The build of each node that is connected to an external log, by name."""
-        return {} if self._external is None else self._external.builds
+    def members(self) -> dict[int, Peer]:
+        """The members by node id. A diskless node on an external log is one while it runs."""
+        external = self._external
+        return self._member.status.epoch.members if external is None else external.members
+
+    @property
+    def peers(self) -> dict[int, Peer]:
+        """The nodes to stay connected to, by node id.
+
+        These are the members and, on a node with a copy of the log, those of the previous epoch.
+        """
+        return (self._member.status.peers if self._storage is not None else {}) | self.members
 
     @property
     def can_append(self) -> bool:
@@ -314,6 +322,10 @@ class MemberEngine:
         if not self._is_stopping:
             self._feed(self._member.external_log_changed)
 
+    def external_nodes_changed(self) -> None:
+        """Handle a node that has joined or left the external log."""
+        self.changed(self._driver.status)
+
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a snapshot from the external log. The caller must then call ``snapshot_staged``."""
         await self._snapshots.stage(snap, epoch, chunks)
@@ -453,10 +465,10 @@ class MemberEngine:
         _log_role_change(self._driver.status, status, all_append=self._external is not None)
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
-    def changed(self, status: MemberStatus) -> None:
+    def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Update the peer connections after a status change, and notify the node of the change."""
-        if self._peers is not None:
-            self._peers.want({nid: peer.address for nid, peer in status.peers.items()})
+        for callback in self.on_change:
+            callback()
         self._sink.changed()
 
     def retired(self) -> None:

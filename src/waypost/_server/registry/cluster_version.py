@@ -56,7 +56,7 @@ class ClusterVersion:
         """Return the build of this node and of every node that it is in contact with, by name."""
         node = self._node
         peers = {} if node.peers is None else node.peers.builds()
-        return dict(sorted({**node.engine.external_builds, **peers, node.name: self._own}.items()))
+        return dict(sorted({**peers, node.name: self._own}.items()))
 
     def initialize(self, version: int) -> None:
         """Give a cluster that this node has created its first version, before any other write."""

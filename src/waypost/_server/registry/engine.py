@@ -15,7 +15,6 @@ import msgspec
 
 from waypost._consensus.epochs.step import MemberStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import Build
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost.errors import WaypostError
@@ -147,11 +146,6 @@ class Engine(OrderedLog, Protocol):
 
     @property
     def member_status(self) -> MemberStatus: ...
-
-    @property
-    def external_builds(self) -> dict[str, Build]:
-        """The build of each node that is connected to an external log, by name."""
-        ...
 
     @property
     def trace(self) -> ConsensusTrace: ...

@@ -20,10 +20,6 @@ class LogPeers(Protocol):
         """Send messages to peers. Messages that cannot be sent now are dropped."""
         ...
 
-    def want(self, addresses: dict[int, str]) -> None:
-        """Maintain connections to the given nodes."""
-        ...
-
     def send_snapshot(self, nid: int, index: int) -> None:
         """Send the newest snapshot to a peer. The outcome is reported through ``snapshot_sent``."""
         ...
@@ -36,6 +32,8 @@ class LogPeers(Protocol):
 
 class PeerSecurity(Protocol):
     """The security operations that involve all nodes. ``cluster.security`` implements them."""
+
+    def require_joinable(self) -> None: ...
 
     async def secure(self, *, may_send: bool) -> list[str]: ...
 

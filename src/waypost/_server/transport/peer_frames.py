@@ -30,8 +30,6 @@ BOOTSTRAP_RESPONSE: Final = 67
 INVITED: Final = 68
 ADMITTED: Final = 69
 CLAIM: Final = 70
-TRAFFIC: Final = 71
-"""The request with which a diskless node relays traffic reports, on a client connection."""
 
 # Frames between members
 PEER_PING: Final = 72
@@ -86,6 +84,8 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     handshake instead.
     """
     build: Build = Build()
+    has_disk: bool = True
+    """False if the sender has no copy of the log, and only follows the log in etcd."""
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):

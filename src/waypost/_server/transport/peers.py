@@ -186,6 +186,9 @@ class Peers:
         if peers == self._wanted:
             return
         self._wanted = dict(peers)
+        # A diskless node has a new id after every start, so old ids would accumulate.
+        for nid in self._last_contact_ns.keys() - peers.keys() - self._inbound.keys():
+            del self._last_contact_ns[nid]
         self._update_links()
 
     def _update_links(self) -> None:

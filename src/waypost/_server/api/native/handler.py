@@ -324,9 +324,6 @@ class RequestHandler:
         match kind:
             case wire.CLUSTER:
                 self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
-            case peer_frames.TRAFFIC if self._node.peers is None:
-                take = partial(self._node.traffic.take_from_client, body)
-                self._respond_later(frame_id, wire.PIECE, take, len(body))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.LOGIN:

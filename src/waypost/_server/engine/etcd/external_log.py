@@ -6,8 +6,8 @@ any number of such nodes may join and leave. At startup, a diskless node reads t
 etcd, just like a member that was offline for a long time.
 
 Both kinds run the same ``MemberEngine`` and ``ExternalCore``, so they share the code that follows
-the log, restores state, reports rejected writes and expires the sessions of lost nodes. There are
-only two differences. A diskless node cannot verify the initial state of a log, and it stops when it
+the log, restores state, reports rejected writes and expires the sessions of lost nodes. Both have
+the same peer links. A diskless node cannot verify the initial state of a log, and it stops when it
 reaches the Seal (the entry that ends an epoch).
 
 The epoch's first leader immediately creates the keys in etcd from its own state. If the keys do not
@@ -37,15 +37,14 @@ from waypost._consensus.core.contract import (
     Outcome,
     SnapshotMeta,
 )
-from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import Build
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.engine.etcd.expirer import Expirer
-from waypost._server.engine.etcd.layout import ballot_in, keys_of
+from waypost._server.engine.etcd.layout import NO_MEMBER, LiveNode, ballot_in, keys_of
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import Found
 from waypost._server.engine.etcd.log_setup import clear, open_epoch
@@ -56,6 +55,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.node import Node
+from waypost._server.transport.peer_frames import PeerHello
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -87,12 +87,10 @@ class Participant(msgspec.Struct, frozen=True):
     """The local node's identity in an etcd epoch."""
 
     nid: Nid
-    """The node's member id. A node without a disk is not a member, so it borrows a member's id."""
+    """The member id that the core uses. A diskless node is not in the epoch, so it borrows one."""
     node: Node
-    cluster: str
-    address: str
-    """The address of the node's native API."""
-    has_disk: bool
+    hello: PeerHello
+    """The node's identity toward its peers, which has the node's own id."""
 
 
 class EtcdEpoch:
@@ -101,18 +99,20 @@ class EtcdEpoch:
     def __init__(
         self, me: Participant, epoch: Epoch, core: ExternalCore, client: EtcdClient, root: str
     ) -> None:
+        self._me = me
         self.epoch = epoch
         self.client = client
-        self.keys = keys_of(root, me.cluster, epoch)
+        self.keys = keys_of(root, me.hello.cluster, epoch)
         node = me.node
         self.log = EtcdLog(client, self.keys, node.name, self, node.clock)
+        self._own = LiveNode(me.hello.nid, me.hello.address, node.keys.key_hash)
         self.node_leases = NodeLeases(
-            client, self.keys, node.name, me.address, node.clock, node.changed
+            client, self.keys, node.name, self._own, node.clock, self._nodes_changed
         )
+        self.members = self._list_members()
         self.expirer: Expirer
         self.is_over = False
         """True once the node has left the epoch. Events from etcd are then ignored."""
-        self._me = me
         self._core = core
         self._root = root
         self._join_failure = ""
@@ -140,13 +140,17 @@ class EtcdEpoch:
     def syncs(self) -> tuple[int, float]:
         return self.log.transactions
 
-    @property
-    def live_nodes(self) -> dict[str, str]:
-        return self.node_leases.alive
+    def _list_members(self) -> dict[int, Peer]:
+        # This node stays in its own list even while it has lost its lease.
+        alive = self.node_leases.alive | {self._me.node.name: self._own}
+        running = {each.nid: Peer(name, each.address, each.key) for name, each in alive.items()}
+        stored = {nid: peer for nid, peer in self.epoch.members.items() if peer != NO_MEMBER}
+        return running | stored
 
-    @property
-    def builds(self) -> dict[str, Build]:
-        return self.node_leases.builds
+    def _nodes_changed(self) -> None:
+        self.members = self._list_members()
+        if not self.is_over:
+            self._engine.external_nodes_changed()
 
     def problems(self) -> Iterator[NodeProblem]:
         if not self.log.is_started:
@@ -229,13 +233,13 @@ class EtcdEpoch:
         return await open_epoch(
             self.client,
             self._root,
-            me.cluster,
+            me.hello.cluster,
             epoch,
             me.node.name,
             lambda: dump(me.node.catalog),
             held=held,
             chain=core.chain,
-            is_member=me.has_disk,
+            is_member=me.hello.has_disk,
         )
 
     async def _wait_for_turn(self) -> None:
@@ -262,7 +266,7 @@ class EtcdEpoch:
                     "copy, so the logs have diverged. Stop this node and compare the two logs."
                 )
             return
-        if kind == KIND_SEAL and not self._me.has_disk:
+        if kind == KIND_SEAL and not self._me.hello.has_disk:
             raise Unavailable(
                 "The cluster has switched to a new log, which this node cannot follow while "
                 "it is running. Restart this node."

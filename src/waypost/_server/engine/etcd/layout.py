@@ -12,8 +12,7 @@ another registry, an old test or a forced epoch.
     P/chunk/<ulid>/k  the state at s, in chunks
     P/snap/<ulid>/k   a snapshot of a later state, in chunks
     P/snaphead        the current snapshot and the last entry that it covers
-    P/alive/<node>    a leased key for each live node
-    P/build/<node>    the build that the node runs, under the same lease
+    P/alive/<node>    a leased key for each live node, with its id, address and public key
     P/expirer         a leased key held by the node that expires the sessions of lost nodes
 
 The index of an entry is ``s + version(P/head) - 1``. Creating the log writes the head once, which
@@ -33,7 +32,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from waypost._consensus.core.entry import Ballot
-from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._server.interop.etcd.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
@@ -49,6 +48,8 @@ The limit leaves room for the rest of the transaction within etcd's default requ
 MiB.
 """
 FORMAT: Final = 1
+NO_MEMBER: Final = Peer("", "")
+"""The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
 _T = TypeVar("_T")
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
@@ -74,8 +75,6 @@ class Keys:
         self.snaphead = p + b"/snaphead"
         self.alive = p + b"/alive/"
         self.alive_end = p + b"/alive0"
-        self.build = p + b"/build/"
-        self.build_end = p + b"/build0"
         self.expirer = p + b"/expirer"
         self._owner = p + b"/owner/"
 
@@ -126,6 +125,15 @@ class Current(msgspec.Struct, frozen=True):
     format: int
     cluster: str
     epoch: bytes
+
+
+class LiveNode(msgspec.Struct, frozen=True):
+    """The value of an ``alive`` key, which lets the other nodes connect to a node."""
+
+    nid: int
+    address: str
+    key: bytes
+    """The hash of the public key that the node presents to its peers, or b"" without a secret."""
 
 
 class Init(msgspec.Struct, frozen=True):

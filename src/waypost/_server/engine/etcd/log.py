@@ -138,7 +138,9 @@ class EtcdLog:
         self._registry_id = ""
         self._clock = clock
         self._follower = follower
-        self.writer = Writer(client, keys, node, self)
+        self.writer = Writer(
+            client, keys, node, on_failed=self._append_failed, on_settled=follower.settled
+        )
         self._request_ids: dict[bytes, tuple[int, float]] = {}
         self._barriers: list[int] = []
         self._passing: list[tuple[int, int, list[int]]] = []
@@ -272,16 +274,10 @@ class EtcdLog:
         self._barriers.append(request_id)
         self._read_wanted.set()
 
-    # Callbacks from the writer
-
-    def not_put(self, item: Item, error: WaypostError) -> None:
+    def _append_failed(self, item: Item, error: WaypostError) -> None:
         """Notify the receiver that an append failed or has an unknown outcome."""
         if self._request_ids.pop(item.ulid, None) is not None:
             self._follower.refused(item.request_id, error)
-
-    def settled(self) -> None:
-        """Notify the receiver that the next batch can be appended."""
-        self._follower.settled()
 
     # Following the log
 

@@ -14,10 +14,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
+from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._server.engine.etcd.layout import (
     CHUNK_BYTES,
     FORMAT,
+    NO_MEMBER,
     Current,
     Init,
     Keys,
@@ -59,7 +60,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 async def find_epoch(
-    client: EtcdClient, root: str, node: str, *, accept_restored: bool = False
+    client: EtcdClient, root: str, *, accept_restored: bool = False
 ) -> tuple[str, Epoch]:
     """Return the cluster id and newest epoch of the registry under the etcd prefix ``root``.
 
@@ -91,7 +92,7 @@ async def find_epoch(
         )
         cluster = secrets.token_hex(8)
         nid = secrets.randbelow((1 << 32) - 1) + 1
-        epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: Peer(node, "")}, first=1)
+        epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
         try:
             await client.txn([rpc.created_at(key, 0)], [rpc.put(key, _current(cluster, epoch))])
         except TimedOut:

@@ -1,8 +1,8 @@
 """Node liveness and election of the expirer, based on etcd leases.
 
 Each node attaches the key ``P/alive/<node>`` to its etcd lease, so the key disappears when the node
-stops renewing. The first node to create ``P/expirer`` with its lease becomes the expirer, which
-expires the sessions of lost nodes.
+stops renewing. Diskless nodes find each other through these keys. The first node to create
+``P/expirer`` with its lease becomes the expirer, which expires the sessions of lost nodes.
 
 The expirer's transactions are conditional on the creation revision of its key (``guard``). An
 expirer that was partitioned and replaced therefore cannot expire anything.
@@ -15,12 +15,10 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.versions import Build
-from waypost._server.engine.etcd.layout import Keys
+from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
-from waypost._server.registry.cluster_version import own_build
-from waypost.errors import WaypostError
+from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -53,7 +51,7 @@ class NodeLeases:
         client: EtcdClient,
         keys: Keys,
         node: str,
-        address: str,
+        own: LiveNode,
         clock: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
@@ -61,13 +59,12 @@ class NodeLeases:
         self._client = client
         self._keys = keys
         self._node = node
-        self._address = address
+        self._own = own
         self._clock = clock
         self._lease = 0
         self.tasks: list[asyncio.Task[None]] = []
-        self.alive: dict[str, str] = {node: address}
-        """The native API address of each live node, by name."""
-        self._reported: dict[str, Build] = {}
+        self.alive = {node: own}
+        """The nodes that hold a lease, by name."""
         self.lost_ns: dict[str, int] = {}
         """The time at which each node's liveness key disappeared from etcd, by node name."""
         self._on_change = on_change
@@ -76,11 +73,6 @@ class NodeLeases:
 
         The node that holds the key is responsible for expiring the sessions of failed nodes.
         """
-
-    @property
-    def builds(self) -> dict[str, Build]:
-        """The build of each live node, by name."""
-        return {name: self._reported.get(name, Build()) for name in self.alive}
 
     async def any_is_alive(self) -> bool:
         """Return True if etcd has a liveness key. Unlike ``alive``, this works before ``start``."""
@@ -129,11 +121,8 @@ class NodeLeases:
             return
         self.guard = None
         lease = await self._client.grant(LEASE_S)
-        address = self._address.encode()
-        living = rpc.put(self._keys.living(self._node), address, lease=lease)
-        key = self._keys.build + self._node.encode()
-        build = rpc.put(key, msgspec.json.encode(own_build()), lease=lease)
-        await self._client.txn([], [build, living])
+        value = msgspec.json.encode(self._own)
+        await self._client.txn([], [rpc.put(self._keys.living(self._node), value, lease=lease)])
         self._lease = lease
 
     async def _follow(self) -> None:
@@ -142,6 +131,8 @@ class NodeLeases:
                 await self._read_and_watch()
             except Compacted:
                 continue
+            except CorruptData:
+                raise  # The node reports the crashed task. A retry would read the same value.
             except WaypostError as error:
                 log.info("Could not read the list of live nodes from etcd, will retry: %s", error)
                 await asyncio.sleep(_RETRY_S)
@@ -150,16 +141,9 @@ class NodeLeases:
         """Read the live nodes and the expirer key, then watch them until an error occurs."""
         keys = self._keys
         response = await self._client.snapshot_of(
-            [
-                rpc.get(keys.alive, keys.alive_end),
-                rpc.get(keys.build, keys.build_end),
-                rpc.get(keys.expirer),
-            ]
+            [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.expirer)]
         )
-        living, builds, expirer = response.ranges
-        self._reported.clear()
-        for kv in builds.kvs:
-            self._note_build(kv)
+        living, expirer = response.ranges
         known = set(self.alive)
         for kv in living.kvs:
             known.discard(self._mark_alive(kv))
@@ -173,8 +157,8 @@ class NodeLeases:
             # the response may have been lost.
             self.guard = (keys.expirer, expirer.one.create_revision)
         start = response.header.revision + 1
-        # Watch the liveness, build and expirer keys as a single key range. That range also
-        # contains the keys of the initial state, but those are only written before any node joins.
+        # Watch the liveness and expirer keys as a single key range. That range also contains the
+        # keys of the initial state, but those are only written before any node joins.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
             for event in update.events:
@@ -184,29 +168,20 @@ class NodeLeases:
                     else:
                         self._mark_alive(event.kv)
                     self._on_change()
-                elif event.kv.key.startswith(keys.build):
-                    self._note_build(event.kv)
                 elif event.kv.key == keys.expirer and event.is_delete:
                     await self._apply_for_expirer()
 
     def _mark_alive(self, kv: rpc.KeyValue) -> str:
         name = self._name(kv.key)
-        self.alive[name] = kv.value.decode(errors="replace")
+        self.alive[name] = decoded(kv.value, LiveNode, kv.key)
         if self.lost_ns.pop(name, None) is not None:
-            log.warning("Node %s at %s is back.", name, self.alive[name])
+            log.warning("Node %s at %s is back.", name, self.alive[name].address)
         return name
 
-    def _note_build(self, kv: rpc.KeyValue) -> None:
-        name = kv.key.removeprefix(self._keys.build).decode()
-        try:
-            self._reported[name] = msgspec.json.decode(kv.value, type=Build)
-        except msgspec.MsgspecError:  # A deleted key has an empty value.
-            self._reported.pop(name, None)
-
     def _mark_lost(self, name: str) -> None:
-        if (address := self.alive.pop(name, None)) is not None:
+        if (lost := self.alive.pop(name, None)) is not None:
             self.lost_ns[name] = self._clock()
-            log.warning("Node %s at %s stopped or lost its etcd lease.", name, address)
+            log.warning("Node %s at %s stopped or lost its etcd lease.", name, lost.address)
 
     async def _apply_for_expirer(self) -> None:
         key = self._keys.expirer

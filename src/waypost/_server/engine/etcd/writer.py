@@ -12,7 +12,8 @@ that arrive in the meantime are batched into the next entry, which provides grou
 import asyncio
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -31,9 +32,6 @@ from waypost.errors import (
     Unavailable,
     WaypostError,
 )
-
-if TYPE_CHECKING:
-    from waypost._server.engine.etcd.log import EtcdLog
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -68,12 +66,26 @@ class Item(msgspec.Struct, frozen=True):
 class Writer:
     """Writes one node's entries to etcd in order."""
 
-    def __init__(self, client: EtcdClient, keys: Keys, node: str, ordered: "EtcdLog") -> None:
+    def __init__(
+        self,
+        client: EtcdClient,
+        keys: Keys,
+        node: str,
+        *,
+        on_failed: Callable[[Item, WaypostError], None],
+        on_settled: Callable[[], None],
+    ) -> None:
+        """Create the writer.
+
+        ``on_failed`` receives each entry that was rejected or has an unknown outcome.
+        ``on_settled`` is called after every write, when the next batch can be appended.
+        """
         self._client = client
         self._keys = keys
         self._node = node
         self.owner_key = keys.owner(node)
-        self._log = ordered
+        self._on_failed = on_failed
+        self._on_settled = on_settled
         self._queue: deque[Item] = deque()
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
@@ -103,7 +115,7 @@ class Writer:
                 f"{BATCH_BYTES_MAX}. Send a smaller batch.",
                 field="batch",
             )
-            self._log.not_put(item, error)
+            self._on_failed(item, error)
             return
         self._queue.append(item)
         self._idle.clear()
@@ -184,11 +196,11 @@ class Writer:
             try:
                 await self._put(item)
             except (Superseded, CorruptData) as error:
-                self._log.not_put(item, _unknown(error.message))
+                self._on_failed(item, _unknown(error.message))
                 raise
             if not self._queue:
                 self._idle.set()
-            self._log.settled()
+            self._on_settled()
 
     async def _put(self, item: Item) -> None:
         loop = asyncio.get_running_loop()
@@ -202,7 +214,7 @@ class Writer:
                 # After one timeout, etcd may only be slow. The next attempt waits longer.
                 if loop.time() - began >= self.write_s:
                     self.on_no_response(tried, error)
-                    self._log.not_put(item, _unknown(error.message))
+                    self._on_failed(item, _unknown(error.message))
                     return
                 failures += 1
                 await pause_after(failures)
@@ -215,7 +227,7 @@ class Writer:
                 if isinstance(reported, ReadOnly | CutOff):
                     self.rejection = error.message
                 # This attempt was rejected, but an earlier attempt may have succeeded.
-                self._log.not_put(item, _unknown(error.message) if failures else reported)
+                self._on_failed(item, _unknown(error.message) if failures else reported)
                 return
             self.on_response()
             if response.succeeded:
@@ -255,7 +267,7 @@ class Writer:
         """
         owner, seal, init = (each.one for each in response.ranges)
         if seal.create_revision and not owner.create_revision:
-            self._log.not_put(item, _unknown("The log has ended and was deleted."))
+            self._on_failed(item, _unknown("The log has ended and was deleted."))
             return True
         self.check_owner(owner)
         if owner.version != self._version:
@@ -275,10 +287,10 @@ class Writer:
             raise loss_error(self._keys)
         if seal.create_revision:
             error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
-            self._log.not_put(item, error)
+            self._on_failed(item, error)
             return True
         assert item.guard is not None, "The guard is the only remaining condition that can fail."
-        self._log.not_put(
+        self._on_failed(
             item, Unavailable("This node no longer holds the etcd key that guards the write.")
         )
         return True

@@ -178,6 +178,7 @@ class IdentityOperations:
         if request.operation == "rotate-secret":
             return await security.rotate(request.secret, request.without, request.learners)
         if request.operation == "invite":
+            security.require_joinable()
             await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
         else:
             await self._commit(FinishRotation())

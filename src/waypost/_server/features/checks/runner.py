@@ -247,10 +247,8 @@ class CheckRunner:
             return self._living
         peers = node.peers
         self._members = members
-        # If the node has no peer connections, the engine's member list contains only live members,
-        # so the list needs no filtering.
         if peers is None:
-            return members or (node.name,)
+            return (node.name,)
         now = node.clock()
         return tuple(
             name

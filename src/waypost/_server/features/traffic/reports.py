@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.traffic import (
     BUCKETS,
     REPORT_S,
@@ -160,25 +159,7 @@ class Traffic:
 
     async def take_relayed(self, _: int, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
-        return await self._take(*_decode_relayed(body))
-
-    async def take_from_client(self, body: bytes) -> bytes:
-        """Validate the reports that a node without peer links has sent, and then record them.
-
-        Such a node connects as a client. In an open registry, any client can send this request.
-        """
-        try:
-            sent_s, reports = _decode_relayed(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"The reports are malformed ({error}). Only nodes relay them.") from None
-        async for each in cooperatively(reports):
-            validate_report(each.report)
-            validate_fields(each)
-            if not 0 <= sent_s - each.received_s <= INTERVAL_S_MAX:
-                raise Invalid("A report is too old. Relay each report as soon as it arrives.")
-        return await self._take(sent_s, reports)
-
-    async def _take(self, sent_s: float, reports: list[_Relayed]) -> bytes:
+        sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
         async for each in cooperatively(reports if self.is_collected else []):
             reporter = Reporter(each.identity, each.report.consumer, is_own=False)

@@ -399,7 +399,7 @@ class NodeRegistry:
             await node.cluster_version.upgrade(self.write)
             if peers is not None:
                 return await peers.handle(ClusterRequest("status"))
-            # A node without a data directory can be upgraded too, but its cluster has no members.
+            # An in-memory node can be upgraded too, but its cluster has no members.
             status, revision = node.engine.status, node.revision
             engine = status.engine, status.epoch, status.released, status.leader
             return ClusterState(node.name, node.cluster, *engine, revision, revision, [])

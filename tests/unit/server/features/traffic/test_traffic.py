@@ -252,7 +252,7 @@ async def test_relayed_service_without_rows_is_ignored() -> None:
     await lab.run(shop=counts(500))
     report = TrafficReport("empty", 5_000, {"orders": [], "invented": []})
 
-    await lab.traffic.take_from_client(msgspec.msgpack.encode((0.0, [("", 0.0, report)])))
+    await lab.traffic.take_relayed(0, msgspec.msgpack.encode((0.0, [("", 0.0, report)])))
     seen = await lab.run(3, shop=counts(500))
 
     assert [row.consumer for row in seen.consumers or ()] == ["shop"]

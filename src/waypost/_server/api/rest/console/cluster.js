@@ -100,7 +100,7 @@ function backupTile({ details }) {
 const agentTile = ({ agent_count: all, agents_down: down }) =>
   all > 0 && tile(t("Agents up", "在线代理"), `${all - down} / ${all}`, "", down ? "warn" : "good");
 
-function nodeTable({ members, details }, { builds, engine }) {
+function nodeTable({ members, details }, { builds }) {
   const row = ({ name, role, lag, unready_reason }) => {
     const own = details[name];
     return [
@@ -131,11 +131,7 @@ function nodeTable({ members, details }, { builds, engine }) {
     t("Connections", "连接数"),
     t("Uptime", "运行时长"),
   ];
-  return [
-    table(headings, members.map(row)),
-    engine === "etcd" &&
-      h("small", t("With etcd, each node reports only its own details.", "使用 etcd 时，每个节点只报告自己的详情。")),
-  ];
+  return table(headings, members.map(row));
 }
 
 const hasSlowDisk = ({ problems }) => problems.some((each) => each.kind === "SlowDisk");
