@@ -164,7 +164,7 @@ def test_grpc_follows_a_split_to_one_percentage_point(
         for name, version in (("old", "1"), ("new-1", "2"), ("new-2", "2")):
             stack.callback((provider := Provider(name)).stop)
             registry.register("web", provider.grpc_port, "--id", name, "--version", version)
-        split = registry.node.registry.routing.set_split("web", {"1": 95, "2": 5})
+        split = registry.node.features.routing.set_split("web", {"1": 95, "2": 5})
         registry.thread.submit(split).result()
         client = stack.enter_context(Client(tmp_path / "grpc", command))
         eventually(lambda: set(client.command("200")) == {"old", "new-1", "new-2"}, client.log)

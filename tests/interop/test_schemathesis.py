@@ -13,7 +13,6 @@ import schemathesis
 from tests.unit.server.api.rest.world import opened
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.dialer import Dialer, NotDialled
 
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
@@ -91,7 +90,7 @@ def base_url() -> Iterator[str]:
     stopping = asyncio.Event()
 
     async def serve() -> None:
-        async with opened(lambda node: NodeRegistry(node, OfflineDialer())) as world:
+        async with opened(dialer=OfflineDialer()) as world:
             found.append(f"http://{world.host}:{world.port}")
             started.set()
             await stopping.wait()

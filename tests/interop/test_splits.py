@@ -36,7 +36,7 @@ class Node:
                 ).result()
 
     def split(self, service: str, shares: dict[str, float]) -> None:
-        self.thread.submit(self.thread.server.registry.routing.set_split(service, shares)).result()
+        self.thread.submit(self.thread.server.features.routing.set_split(service, shares)).result()
 
     def percentages(self, by_port: dict[int, int]) -> dict[str, float]:
         """Return each version's percentage of the calls or weights."""

@@ -274,3 +274,11 @@ class Overview(msgspec.Struct, frozen=True):
     """
     is_traffic_collected: bool = True
     """False if the node runs with ``--no-traffic``."""
+
+
+class BackupSchedule(msgspec.Struct, frozen=True):
+    """The state of a node's scheduled backups."""
+
+    every_s: float
+    age_s: float | None
+    """The age of the latest verified backup, or None if there is none yet."""

@@ -1,4 +1,4 @@
-"""A complete server in this process: one node and its listeners.
+"""A complete server in this process: one node, its features and its listeners.
 
 ``Server`` runs on the current event loop. ``ServerThread`` runs it on a thread with its own
 event loop, for tests and for programs that do not use asyncio.
@@ -15,18 +15,38 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from waypost._protocol.diagnostics import BackupSchedule
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys
+from waypost._server.cluster.scheduled_backups import ScheduledBackups
 from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
+from waypost._server.features.access.console_logins import Logins
+from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.securing import wait_until_secured
+from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.access.workload_logins import WorkloadLogins
+from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.script_probe import Scripts
+from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.monitor import Monitor
+from waypost._server.features.diagnostics.node_metrics import metrics_of
+from waypost._server.features.diagnostics.node_reports import NodeReports
+from waypost._server.features.diagnostics.operations import Diagnostics
+from waypost._server.features.keys import KeyOperations
+from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.traffic.load_rounds import LoadRounds
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.operations import RolloutOperations
+from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.listeners import (
     HttpListener,
     Listener,
@@ -41,6 +61,7 @@ from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import metric
+from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
@@ -82,14 +103,67 @@ A normal election finishes well within this interval, so a normal startup logs n
 """
 
 
+def build_features(
+    registry: NodeRegistry,
+    dialer: Dialer | None = None,
+    backup_schedule: Callable[[], BackupSchedule] | None = None,
+) -> Features:
+    """Construct all features of a started node. No other code constructs a feature.
+
+    Args:
+        registry: The node's core operations.
+        dialer: Opens the connections of health checks. By default, it allows the usual networks.
+        backup_schedule: Returns the state of the scheduled backups, if the node saves any.
+
+    Returns:
+        The features. Health checks run once ``check_runner`` has been started.
+    """
+    node, dialer = registry.node, dialer or Dialer()
+    peers = node.peers or NoPeers()
+
+    probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
+    check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
+    checks = CheckOperations(registry, check_runner, dialer.allowed)
+    issuers = TrustedIssuers(node)
+
+    routing, load_rounds = RoutingOperations(registry), LoadRounds(peers)
+    is_collected = node.settings.collects_traffic
+    traffic = Traffic(
+        lambda: node.catalog, node.clock, node.wall_ms, peers, is_collected=is_collected
+    )
+    node.on_tick.append(traffic.tick)
+    node.on_stop.extend((load_rounds.close, traffic.close))
+
+    Monitor(node)
+    registry.metrics.add(lambda: metrics_of(registry))
+    return Features(
+        registry=registry,
+        checks=checks,
+        check_runner=check_runner,
+        agents=AgentOperations(registry, checks),
+        reachability=Reachability(dialer),
+        identities=IdentityOperations(registry, issuers),
+        logins=Logins(registry),
+        workload_logins=WorkloadLogins(registry, issuers),
+        routing=routing,
+        rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
+        traffic=traffic,
+        load_rounds=load_rounds,
+        diagnostics=Diagnostics(registry, NodeReports(node, peers, backup_schedule), traffic),
+        keys=KeyOperations(registry),
+        overrides=OverrideOperations(registry),
+    )
+
+
 class Server:
     """One node and its listeners, on the current event loop.
 
-    ``node``, ``registry`` and ``native`` are available after ``start``.
+    ``node``, ``registry``, ``features`` and ``native`` are available after ``start``.
     """
 
     node: Node
     registry: NodeRegistry
+    features: Features
     native: NativeServer
     _context: ListenerContext
 
@@ -120,7 +194,7 @@ class Server:
         self._checks: CheckRunner | None = None
         self._certificate: ServerCertificate | None = None
         self._is_tls_started = False
-        self._securing: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     @property
     def native_address(self) -> str:
@@ -174,9 +248,9 @@ class Server:
 
     async def stop_listeners(self) -> None:
         """Stop the listeners in reverse order, so that the peer port closes last."""
-        if self._securing is not None:
-            self._securing.cancel()
-            await asyncio.gather(self._securing, return_exceptions=True)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         while self._listeners:
             listener = self._listeners.pop()
             try:
@@ -249,23 +323,37 @@ class Server:
         dialer = Dialer(AllowedAddresses(config.check_allow, own_host=own_host))
         links = self._links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
-        self.registry = NodeRegistry(self.node, dialer, sites)
-        self.native = NativeServer(self.node, self.registry, config.host, config.native_port)
+        self.registry = registry = NodeRegistry(self.node, sites, self.addresses)
+        backups = None
+        if config.backup_dir is not None:
+            backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
+        schedule = None if backups is None else backups.schedule
+        self.features = features = build_features(registry, dialer, schedule)
+        self.native = NativeServer(self.node, features, config.host, config.native_port)
         self._context = ListenerContext(
-            config, self.node, self.registry, port, self.native, client_certificates, self.addresses
+            config,
+            self.node,
+            registry,
+            features,
+            port,
+            self.native,
+            client_certificates,
+            self.addresses,
         )
-        Monitor(self.node)
         await self._start_listeners([NativeListener(self._context)])
-        probes = Probes(dialer, Scripts() if config.check_scripts else None)
-        self._checks = CheckRunner(self.node, probes, files=self.node.files.max)
+        self._checks = features.check_runner
         self._checks.start()
         await self._wait_for_peers()
         may_be_open = not self.config.node.must_be_secured
-        await wait_until_secured(self.node, self.registry.write, may_be_open=may_be_open)
+        await wait_until_secured(self.registry, may_be_open=may_be_open)
         await self._start_listeners(client_listeners(self._context))
         await self._open_secured_ports()
-        self._securing = asyncio.create_task(self._follow_securing())
-        self.node.problems.watch(self._securing, "task that opens the TLS ports")
+        self._start_task(self._follow_securing(), "task that opens the TLS ports")
+        if backups is not None:
+            self._start_task(backups.run(), "scheduled backup")
+
+    def _start_task(self, work: Coroutine[object, None, None], name: str) -> None:
+        self._tasks.append(self.node.problems.watch(asyncio.create_task(work), name))
 
     async def _wait_for_peers(self) -> None:
         """Wait until the node has caught up, or has data and cannot catch up soon."""
@@ -318,7 +406,7 @@ class Server:
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
         if self.addresses.keys() & {"https", "dns_tls", "xds_tls"}:
-            self.registry.count_also(
+            self.registry.metrics.add(
                 lambda: [metric("waypost_certificate_left_seconds", round(certificate.left_s()))]
             )
             self.node.problems.add(certificate.problems)

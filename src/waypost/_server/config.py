@@ -1,6 +1,7 @@
 """The configuration of a server."""
 
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -80,6 +81,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether health checks may run scripts on this node."""
     traffic: bool = True
     """Whether the node accepts traffic reports."""
+    backup_dir: Path | None = None
+    """The directory for scheduled backups, or None to save none."""
+    backup_every_s: float = 3600.0
 
     @property
     def effective_https_port(self) -> int | None:

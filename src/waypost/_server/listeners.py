@@ -18,6 +18,7 @@ from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
+from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
@@ -62,6 +63,7 @@ class ListenerContext(msgspec.Struct, frozen=True):
     config: ServerConfig
     node: Node
     registry: NodeRegistry
+    features: Features
     port: NativePort
     """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
     """
@@ -146,7 +148,7 @@ class HttpListener(Listener):
         names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
         dispatcher = ApiDispatcher(
             registry,
-            RestApi(registry, registry.unfiltered),
+            RestApi(context.features, registry.unfiltered),
             _mounted_apis(context, nacos),
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
@@ -157,21 +159,17 @@ class HttpListener(Listener):
         self.server = HttpServer(dispatcher, registry.files, config.host, port, suits)
 
     async def start(self) -> None:
-        self._publish("http", await self.server.start())
+        self._context.publish("http", await self.server.start())
         self._context.native.agent_apis.accept_tunnel = self.server.accept_tunnel
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
         if (port := context.config.effective_https_port) is not None:
             address = self.server.start_tls(port, certificate, context.port.handshakes)
-            self._publish("https", address)
+            self._context.publish("https", address)
 
     async def stop(self) -> None:
         await self.server.stop()
-
-    def _publish(self, name: str, address: tuple[str, int]) -> None:
-        self._context.publish(name, address)
-        self._context.node.ports[name] = address[1]
 
 
 class NacosListener(Listener):
@@ -185,16 +183,15 @@ class NacosListener(Listener):
         from waypost._server.api.nacos.server import NacosServer
 
         self._context = context
-        self.server = NacosServer(context.node, context.registry, context.config.host)
+        self.server = NacosServer(context.node, context.features, context.config.host)
 
     async def start(self) -> None:
-        node = self._context.node
-        node.clients.on_move.append(self.server.clients.move_all)
-        if address := await self.server.start(node.ports["http"]):
+        self._context.node.clients.on_move.append(self.server.clients.move_all)
+        if address := await self.server.start(self._context.registry.port_of("http")):
             self._context.publish("nacos", address)
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
-        if https_port := self._context.node.ports.get("https"):
+        if https_port := self._context.registry.port_of("https"):
             self.server.start_tls(https_port, certificate, self._context.port.handshakes)
 
     async def stop(self) -> None:
@@ -341,15 +338,17 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 
-        apis["v1"] = ConsulApi(registry, registry.unfiltered, context.advertised, config.datacenter)
+        apis["v1"] = ConsulApi(
+            context.features, registry.unfiltered, context.advertised, config.datacenter
+        )
     if _is_enabled(config, "eureka"):
         from waypost._server.api.eureka.app import EurekaApi
 
-        apis["eureka"] = EurekaApi(registry, registry.unfiltered)
+        apis["eureka"] = EurekaApi(context.features, registry.unfiltered)
     if nacos is not None:
         from waypost._server.api.nacos.app import NacosApi
 
-        apis["nacos"] = NacosApi(context.node, registry, nacos.clients.view)
+        apis["nacos"] = NacosApi(context.node, context.features, nacos.clients.view)
     if _is_enabled(config, "prometheus"):
         from waypost._server.api.prometheus.app import PrometheusApi
 

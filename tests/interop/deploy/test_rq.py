@@ -53,7 +53,7 @@ async def test_jobs_are_counted_and_survive_an_outage(tmp_path: Path) -> None:
             address = str(node.server.native_address)
             command = re.findall(r"^rq worker.*", PAGE, re.MULTILINE)[0]
             start(command, WAYPOST=address, XDG_CACHE_HOME=str(tmp_path))
-            store = node.server.node.traffic.store
+            store = node.server.features.traffic.store
 
             assert [await run("send_receipt", order) for order in range(3)] == [200] * 3
             assert list(tmp_path.glob("waypost/*.msgpack"))

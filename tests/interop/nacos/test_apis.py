@@ -71,7 +71,7 @@ def by_xds(address: str, service: str) -> ClusterLoadAssignment:
 
 @pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])
 def test_a_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
-    port = registry.node.node.ports["http"]  # a persistent instance needs one that is open
+    port = registry.node.registry.port_of("http")  # a persistent instance needs one that is open
     with Client(
         kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
     ) as client:

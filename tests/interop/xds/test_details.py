@@ -64,7 +64,7 @@ class Node:
     def split(self, shares: dict[str, float], *, allows_pinning: bool = False) -> None:
         """Set the split of ``orders``, or remove it if there are no shares."""
         rule = RoutingRule(shares, allows_pinning) if shares else None
-        self._thread.submit(self._thread.server.registry.routing.write("orders", rule)).result()
+        self._thread.submit(self._thread.server.features.routing.write("orders", rule)).result()
 
     def stop(self) -> None:
         self._thread.stop()

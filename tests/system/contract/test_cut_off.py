@@ -14,7 +14,6 @@ from tests.system.contract.engines import ASKING, on
 from waypost._cli.main import commands
 from waypost._protocol import wire
 from waypost._protocol.wire import ClusterRequest
-from waypost._server.registry.status import status_of
 from waypost.errors import CutOff
 
 LEASE_S = 4
@@ -124,7 +123,7 @@ async def test_node_without_quorum_rejects_renewals_on_every_api_and_expires_not
 async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, service: str) -> None:
     name = rough.caretaker()
     node = rough.up[name].node
-    assert status_of(node).unready_reason == ""
+    assert node.unready_reason == ""
     await rough.cut_off(name)
     await until(lambda: node.is_cut_off)
 

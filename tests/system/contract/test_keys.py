@@ -25,7 +25,7 @@ TTL_MS = 1_000
 
 
 def keys(cluster: Cluster, name: str) -> KeyOperations:
-    return cluster.up[name].registry.keys
+    return cluster.up[name].features.keys
 
 
 async def find(cluster: Cluster, name: str, key: str) -> Pair | None:

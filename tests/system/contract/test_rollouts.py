@@ -10,11 +10,14 @@ from waypost.model import Instance
 
 
 async def start(cluster: Cluster, service: str) -> None:
-    registry = cluster.up[cluster.names[0]].registry
+    registry, features = (
+        cluster.up[cluster.names[0]].registry,
+        cluster.up[cluster.names[0]].features,
+    )
     for version in "12":
         instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
         await registry.register(instance, ttl_ms=0)
-    await registry.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
+    await features.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
 
 
 async def report_until_ended(cluster: Cluster, service: str, errors: int) -> RolloutStatus:
@@ -26,12 +29,12 @@ async def report_until_ended(cluster: Cluster, service: str, errors: int) -> Rol
         for identity in "shop", "mail":
             new = InstanceCounts("i2", "2", Counts(50, errors, {9: 50 - errors}))
             old = InstanceCounts("i1", "1", Counts(450, 0, {9: 450}))
-            server.node.traffic.report(identity, TrafficReport("c", 200, {service: [new, old]}))
+            server.features.traffic.report(identity, TrafficReport("c", 200, {service: [new, old]}))
         await asyncio.sleep(0.2)
-        return not (await server.registry.rollouts.handle(request)).is_active
+        return not (await server.features.rollouts.handle(request)).is_active
 
     await eventually(has_ended)
-    return await server.registry.rollouts.handle(request)
+    return await server.features.rollouts.handle(request)
 
 
 async def test_errors_at_another_node_cause_a_rollback(cluster: Cluster, service: str) -> None:

@@ -30,7 +30,7 @@ async def test_consumers_at_every_node_follow_the_rule(cluster: Cluster, service
                 await watch.ready()
                 assert shares_of(watch) == SHARES
 
-                await cluster.up[cluster.after(name)].registry.routing.clear(service)
+                await cluster.up[cluster.after(name)].features.routing.clear(service)
                 await until(lambda: shares_of(watch) is None)
                 await client.remove_split(service)
 
@@ -40,14 +40,14 @@ async def test_every_node_has_the_same_history(cluster: Cluster, service: str) -
     for name in cluster.names:
         async with cluster.client(name) as client:
             await client.split(service, SHARES)
-        await cluster.up[name].registry.routing.write(
+        await cluster.up[name].features.routing.write(
             service, RoutingRule({"2": 100}, False, rollout)
         )
 
     pages = []
     for server in cluster.up.values():
         await server.node.barrier()
-        pages.append(await server.registry.diagnostics.history(Inspect("history", service)))
+        pages.append(await server.features.diagnostics.history(Inspect("history", service)))
 
     assert [each.protocol for each in pages[0].splits] == ["", "native"] * len(cluster.names)
     assert pages == [pages[0]] * len(pages)
@@ -62,7 +62,7 @@ async def test_consumer_follows_the_rule_after_its_node_fails(rough: Cluster, se
 
         await rough.kill(lost)
         await rough.led()
-        await rough.up[rough.after(lost)].registry.routing.set_split(service, {"2": 100})
+        await rough.up[rough.after(lost)].features.routing.set_split(service, {"2": 100})
         await rough.start(lost)
 
         await until(lambda: shares_of(watch) == {"2": 100})
@@ -70,22 +70,22 @@ async def test_consumer_follows_the_rule_after_its_node_fails(rough: Cluster, se
 
 @on(KEEPING)
 async def test_rule_survives_a_crash_of_all_nodes(rough: Cluster, service: str) -> None:
-    revision = await rough.up[rough.names[0]].registry.routing.set_split(service, SHARES)
+    revision = await rough.up[rough.names[0]].features.routing.set_split(service, SHARES)
 
     await rough.kill(*rough.names)
     await rough.start()
 
     for server in rough.up.values():
         await server.node.barrier()
-        assert server.registry.routing.get(service) == RoutingRule(SHARES, revision=revision)
+        assert server.features.routing.get(service) == RoutingRule(SHARES, revision=revision)
 
 
 async def test_rule_survives_backup_and_restore(
     cluster: Cluster, service: str, tmp_path: Path
 ) -> None:
-    registry, file = cluster.up[cluster.names[0]].registry, tmp_path / "backup"
-    revision = await registry.routing.set_split(service, SHARES)
-    _, chunks = await registry.backup("linearizable")
+    server, file = cluster.up[cluster.names[0]], tmp_path / "backup"
+    revision = await server.features.routing.set_split(service, SHARES)
+    _, chunks = await server.registry.backup("linearizable")
     file.write_bytes(b"".join(chunks))
     await asyncio.to_thread(restore, file, tmp_path / "data", name="r")
 
@@ -93,8 +93,8 @@ async def test_rule_survives_backup_and_restore(
     restored = Server(ServerConfig(node=node, native_port=0, http_port=None))
     await restored.start()
     try:
-        assert restored.registry.routing.get(service) == RoutingRule(SHARES, revision=revision)
-        history = await restored.registry.diagnostics.history(Inspect("history", service))
+        assert restored.features.routing.get(service) == RoutingRule(SHARES, revision=revision)
+        history = await restored.features.diagnostics.history(Inspect("history", service))
         assert [each.revision for each in history.splits] == [revision]
     finally:
         await restored.stop()

@@ -16,7 +16,7 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
                 total.add(by_version["1"])
 
         await cluster.up[name].node.barrier()
-        cluster.up[name].node.traffic.on_counts.append(note)
+        cluster.up[name].features.traffic.on_counts.append(note)
 
     for name in cluster.names:
         async with cluster.client(name) as consumer, consumer.service(service).call():

@@ -12,7 +12,6 @@ from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.etcd.restores import read_registry_id
-from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import CorruptData
@@ -125,11 +124,11 @@ async def test_client_that_has_seen_a_later_revision_raises_a_warning(
     settings: EtcdSettings,
 ) -> None:
     async with member(settings) as a, member(settings, "b") as b:
-        Monitor(a.node)
-        a.node.note_seen_by_client(await b.register(1))
-        await until(lambda: not a.node.problems.current() and not a.node.reported_revision[0])
+        rollback = a.registry.rollback
+        rollback.note_client_revision(await b.register(1))
+        await until(lambda: not a.node.problems.current() and not rollback.unconfirmed)
 
-        a.node.note_seen_by_client(100)
+        rollback.note_client_revision(100)
         await until(lambda: [each.subject for each in a.node.problems.current()] == ["rollback"])
         assert a.node.is_ready()[0]
 

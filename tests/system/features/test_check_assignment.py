@@ -25,14 +25,14 @@ async def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path, probing="a") as world:
-        registry = world.nodes["b"].registry
+        registry, features = world.nodes["b"].registry, world.nodes["b"].features
         async with target(ok()) as there:
             for number in range(8):  # without the rule, other nodes would get two in three
                 name = f"o-{number}"
                 instance = Instance("orders", name, "10.0.0.1", 80, node="a")
                 await registry.register(instance, ttl_ms=0)
                 check = Check("http", kind="http", target=f"http://localhost:{there.port}/")
-                await registry.put_check("orders", name, check)
+                await features.checks.put("orders", name, check)
             await world.until(
                 lambda: all(
                     record.health == "passing"
@@ -46,7 +46,7 @@ async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lo
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
-        registry = world.nodes["b"].registry
+        registry, features = world.nodes["b"].registry, world.nodes["b"].features
         # The port is chosen at the address that other tests use, too.
         with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
             port = inside.getsockname()[1]
@@ -55,7 +55,7 @@ async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lo
                 instance = Instance("orders", "o-1", "127.0.0.3", port, node="a")
                 await registry.register(instance, ttl_ms=0)
                 check = Check("http", kind="http", target=f"http://localhost:{port}/")
-                await registry.put_check("orders", "o-1", check)
+                await features.checks.put("orders", "o-1", check)
                 await world.until(
                     lambda: registry.unfiltered.record("orders", "o-1").health == "passing",
                     within_s=60,

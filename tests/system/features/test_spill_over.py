@@ -295,7 +295,7 @@ async def test_copying_a_large_site_does_not_stall_the_node(world: World) -> Non
 
 async def test_local_split_applies_unless_the_name_selects_another_site(world: World) -> None:
     a, b, _ = await world.pair()
-    await b.registry.routing.set_split("orders", {"far": 100})
+    await b.features.routing.set_split("orders", {"far": 100})
     client = await world.client(a)
     watches = [client.watch(name) for name in ("orders", "orders.a", "orders.b")]
     for watch in watches:
@@ -305,8 +305,8 @@ async def test_local_split_applies_unless_the_name_selects_another_site(world: W
         rules = (watch._queue.live_view.rule for watch in watches)
         return [[] if rule is None else list(rule.shares) for rule in rules]
 
-    await a.registry.routing.set_split("orders", {"1": 100})
+    await a.features.routing.set_split("orders", {"1": 100})
     await until(shares, [["1"], ["1"], []])
     await a.registry.deregister("orders", "near")
-    await a.registry.routing.set_split("orders", {"2": 100})
+    await a.features.routing.set_split("orders", {"2": 100})
     await until(shares, [["2"], [], []])

@@ -50,7 +50,7 @@ async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> Non
         assert recalled is not None
         assert [record.instance.id for record in recalled[0].records] == ["o"]
         if name in CALLS:
-            store = node.server.node.traffic.store
+            store = node.server.features.traffic.store
             await until(lambda: [counts.requests for *_, counts in store.own_counts()] == [1])
 
 
@@ -62,7 +62,7 @@ async def test_every_attempt_of_the_first_call_is_counted(tmp_path: Path) -> Non
 
         await run_and_exit(CALLS["httpx async"], str(node.server.native_address), tmp_path)
 
-        store = node.server.node.traffic.store
+        store = node.server.features.traffic.store
         await until(lambda: [(c.requests, c.errors) for *_, c in store.own_counts()] == [(2, 1)])
 
 

@@ -222,8 +222,7 @@ def serve(
     70 disk failure or internal error, 71 cannot listen on the address.
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
-    # Drop the backup options here. The _back_up task reads them directly from the click context.
-    del others["backup_dir"], others["backup_every"]
+    backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
     if sys.platform == "win32":
         _refuse_on_windows(others)
     click.get_current_context().meta["syncs"] = take_syncs(others)
@@ -263,7 +262,13 @@ def serve(
         etcd=access,
     )
     config = ServerConfig(
-        node=node, host=host, native_port=native_port, http_port=http_port, **apis
+        node=node,
+        host=host,
+        native_port=native_port,
+        http_port=http_port,
+        backup_dir=backup_dir,
+        backup_every_s=backup_every_s,
+        **apis,
     )
     return _serve(config, is_insecure=insecure)
 
@@ -400,10 +405,9 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     watch = server.node.problems.watch
-    tasks = [watch(asyncio.create_task(_back_up(server)), "scheduled backup")]
     connections = server.node.connection_tracker.present
     collecting = asyncio.create_task(collect_garbage(lambda: len(connections)))
-    tasks.append(watch(collecting, "garbage collection"))
+    tasks = [watch(collecting, "garbage collection")]
     for arguments in click.get_current_context().meta["syncs"]:
         sync = OwnedSync(server.node, server.native_address, arguments)
         tasks.append(watch(asyncio.create_task(sync.run()), "sync"))
@@ -438,16 +442,6 @@ def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
             f"Ignoring --engine because this registry already uses the {engine} engine. Change it "
             "with 'waypost cluster switch'."
         )
-
-
-async def _back_up(server: Server) -> None:
-    options = click.get_current_context().params
-    if options["backup_dir"] is not None:
-        from waypost._server.cluster.scheduled_backups import ScheduledBackups
-
-        await ScheduledBackups(
-            server.node, server.registry, options["backup_dir"], options["backup_every"]
-        ).run()
 
 
 async def _print_ready(server: Server, data_dir: str) -> None:

@@ -41,11 +41,11 @@ JOIN: Final = "join"
 STAGE: Final = "stage a secret"
 """The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
 UNSECURED: Final = "list unsecured clients"
-LOAD: Final = "take reports of load"
-TRAFFIC: Final = "traffic"
-"""The one-way RPC that relays the traffic reports of a node's clients."""
-LEARNER_TRAFFIC: Final = "traffic of a learner"
-"""The same as ``TRAFFIC``, but the receiving member also relays the reports to other learners."""
+RELAY: Final = "relay a broadcast"
+"""The one-way RPC through which a learner reaches the other learners.
+
+The request body is the method and the body of the broadcast.
+"""
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 """The default timeout for a call to a peer.
@@ -107,6 +107,13 @@ class PeerCalls:
         """Call a method without waiting for the response."""
         self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
 
+    async def deliver(self, src: int, method: str, body: bytes) -> bytes:
+        """Run this node's handler for a method, and return its response."""
+        handler = self._handlers.get(method)
+        if handler is None:
+            raise Unavailable(f"This node does not support the peer call {method!r}. Upgrade it.")
+        return await handler(src, body)
+
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle an incoming call, response or error frame."""
         if kind == CALL:
@@ -157,13 +164,8 @@ class PeerCalls:
         task.add_done_callback(self._tasks.discard)
 
     async def _respond(self, src: int, call: PeerCall) -> None:
-        handler = self._handlers.get(call.method)
         try:
-            if handler is None:
-                raise Unavailable(
-                    f"This node does not support the peer call {call.method!r}. Upgrade it."
-                )
-            body = await handler(src, call.body)
+            body = await self.deliver(src, call.method, call.body)
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
         except Exception:  # The calling node must get a response even after an unexpected error.

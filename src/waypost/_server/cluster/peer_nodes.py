@@ -3,33 +3,30 @@
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable
-from functools import partial
 
 import msgspec
 
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._protocol.versions import V3, Build
+from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import (
-    LEARNER_TRAFFIC,
-    LOAD,
+    RELAY,
     RENEW,
     RESPONSE_TIMEOUT_S,
     SEEN,
-    TRAFFIC,
     PeerCalls,
 )
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.features.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
+from waypost._server.registry.peer_interfaces import Channel, Receiver
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     CALL,
@@ -42,12 +39,11 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost._server.transport.peers import Peers
 from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
-from waypost.model import LoadReport
 
 log = logging.getLogger("waypost.cluster")
 
 _decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
-_decode_reports = msgspec.msgpack.Decoder(list[LoadReport]).decode
+_decode_relayed = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 _decode_counts = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 
@@ -99,15 +95,9 @@ class Cluster:
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
-        self.serve = self.calls.serve
-        self.serve(RENEW, self._renewed)
+        self.calls.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
-        self.serve(LOAD, self._take_load)
-        self.serve(REPORT, partial(handle_peer_call, node))
-        self.serve(TRAFFIC, node.traffic.take_relayed)
-        self.serve(LEARNER_TRAFFIC, self._take_learner_traffic)
-        node.traffic.relay = self._relay_traffic
-        node.load_rounds.relay = self._relay_load
+        self.calls.serve(RELAY, self._relay)
         node.writes.forwarding.send = self.peers.send
         node.attach_peers(self)
         engine.on_change.append(self._reconnect)
@@ -201,32 +191,30 @@ class Cluster:
     def builds(self) -> dict[str, Build]:
         return {hello.name: hello.build for hello in self.peers.present}
 
-    def _relay_load(self, reports: list[LoadReport]) -> None:
-        body = peer_frames.encode(reports)
+    def channel(self, method: str, on_message: Receiver) -> Channel:
+        """Pass incoming messages for ``method`` to ``on_message``, and return a sender."""
+        self.calls.serve(method, lambda _, body: on_message(body))
+        return _Channel(self, method)
+
+    def broadcast(self, method: str, body: bytes) -> None:
+        """Call a method on all other nodes, without waiting for the responses."""
+        # Learners are not connected to each other, so one member relays a learner's broadcasts.
+        members = self._engine.members
+        needs_relay = self._me.nid not in members
         for hello in self.peers.present:
-            self.calls.send_oneway(hello.nid, LOAD, body)
+            if needs_relay and hello.nid in members:
+                needs_relay = False
+                self.calls.send_oneway(hello.nid, RELAY, peer_frames.encode((method, body)))
+            else:
+                self.calls.send_oneway(hello.nid, method, body)
 
-    def _traffic_peers(self) -> list[int]:
-        return [hello.nid for hello in self.peers.present if hello.build.max_cluster_version >= V3]
-
-    def _relay_traffic(self, body: bytes) -> None:
-        # Learners are not connected to each other, so one member relays a learner's reports.
-        members, nids = self._engine.members, self._traffic_peers()
-        helpers = [] if self._me.nid in members else [nid for nid in nids if nid in members][:1]
-        for nid in nids:
-            self.calls.send_oneway(nid, LEARNER_TRAFFIC if nid in helpers else TRAFFIC, body)
-
-    async def _take_learner_traffic(self, src: int, body: bytes) -> bytes:
-        status = self._engine.member_status
-        for nid in self._traffic_peers():
-            if nid != src and nid not in status.peers:  # The learner has reached those itself.
-                self.calls.send_oneway(nid, TRAFFIC, body)
-        return await self._node.traffic.take_relayed(src, body)
-
-    async def _take_load(self, _: int, body: bytes) -> bytes:
-        for load in _decode_reports(body):
-            self._node.load_rounds.add(load)
-        return b""
+    async def _relay(self, src: int, relayed: bytes) -> bytes:
+        method, body = _decode_relayed(relayed)
+        reached = {src, *self._engine.member_status.peers}  # The learner reaches these itself.
+        for hello in self.peers.present:
+            if hello.nid not in reached:
+                self.calls.send_oneway(hello.nid, method, body)
+        return await self.calls.deliver(src, method, body)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Perform a client's membership request and return the cluster's state."""
@@ -359,3 +347,16 @@ class Cluster:
         self.calls.lost(src)
         if src == self._engine.leader_nid:
             self._node.writes.forwarding.leader_lost()
+
+
+class _Channel:
+    """The peer calls of one method."""
+
+    def __init__(self, cluster: Cluster, method: str) -> None:
+        self._cluster, self._method = cluster, method
+
+    async def call(self, name: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S) -> bytes:
+        return await self._cluster.call(name, self._method, body, within_s)
+
+    def broadcast(self, body: bytes) -> None:
+        self._cluster.broadcast(self._method, body)

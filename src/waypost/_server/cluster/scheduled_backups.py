@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Final
 
 from waypost._consensus.storage.files import sync_to_disk
+from waypost._protocol.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric, metric
-from waypost._server.registry.node import BackupSchedule, Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import CorruptData, WaypostError
 
@@ -53,7 +53,8 @@ def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
 
 
 class ScheduledBackups:
-    def __init__(self, node: Node, registry: NodeRegistry, folder: Path, every_s: float) -> None:
+    def __init__(self, registry: NodeRegistry, folder: Path, every_s: float) -> None:
+        node = registry.node
         self._node, self._registry = node, registry
         self._folder, self._every_s = folder, every_s
         self._prefix = f"{node.cluster}-{node.name}-"
@@ -61,9 +62,8 @@ class ScheduledBackups:
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
         self._has_read_folder = self._has_backup = False
         self._last_error = ""
-        registry.count_also(self._metrics)
+        registry.metrics.add(self._metrics)
         node.problems.add(self._problems)
-        node.backup_schedule = self._schedule
 
     async def run(self) -> None:
         PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
@@ -89,7 +89,8 @@ class ScheduledBackups:
         ages_s = [time.time() - each.timestamp() for each in self._known()]
         return min((age_s for age_s in ages_s if age_s >= 0), default=None)
 
-    def _schedule(self) -> BackupSchedule:
+    def schedule(self) -> BackupSchedule:
+        """Return the interval and the age of the latest backup."""
         age_s = time.monotonic() - self._saved_s
         return BackupSchedule(self._every_s, age_s if self._has_backup else None)
 

@@ -10,7 +10,7 @@ opened it. Other nodes forward renewals to that node, and take over the session 
 import secrets
 import uuid
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import chain
 from os.path import commonprefix
 from typing import Final, assert_never
@@ -53,11 +53,9 @@ from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
-from waypost._server.features.checks.checks import Write
-from waypost._server.registry.auth.principals import PRINCIPAL, require
-from waypost._server.registry.node import Node
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.catalog_reader import nearest_check
-from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import pause
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
@@ -86,13 +84,19 @@ class Full(Rejected):
 class KeyOperations:
     """The key-value operations that a node exposes to its APIs."""
 
-    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
-        """Initialize the object. ``visible`` returns the read view for the current principal."""
-        self._node = node
-        self._visible = visible
-        self._write = write
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
 
     # Keys
+
+    def note_read(self, key: str, principal: Principal | None = None) -> None:
+        """Add an access log entry for a read of ``key``, by default for the current principal."""
+        principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
+        if principal is not None and trail is not None:
+            trail.saw(
+                principal.identity.name, "read-key", principal.protocol, principal.address, key
+            )
 
     async def put(self, command: PutKey) -> tuple[Revision, bool]:
         """Set a key. Return the revision and whether the command's conditions were met."""
@@ -111,7 +115,7 @@ class KeyOperations:
             pairs = list(chain.from_iterable(chunks))
             while len(pairs) > TREE_KEYS_MAX:
                 drops, count = _first_drops(pairs)
-                for outcome in (await self._write(drops)).outcomes:
+                for outcome in (await self._registry.write(drops)).outcomes:
                     unwrap(outcome)
                 del pairs[:count]
                 await pause()
@@ -127,7 +131,7 @@ class KeyOperations:
             return self._node.catalog.revision, rehearse(self._node.catalog, operations)
         puts = [each for each in operations if isinstance(each, PutKey)]
         self._require_room(puts)
-        done = await self._write([Transact(operations)])
+        done = await self._registry.write([Transact(operations)])
         (outcome,) = done.outcomes
         if isinstance(outcome, bytes):
             return done.revision, decode_transacted(outcome)
@@ -186,7 +190,7 @@ class KeyOperations:
                 await self._bound(request.node, request.service_checks),
             )
         )
-        done = await self._write(commands)
+        done = await self._registry.write(commands)
         # The write has created the lease even if the lock session could not be opened. Always track
         # the lease, because an untracked lease would never expire.
         if lease_ms:
@@ -211,7 +215,7 @@ class KeyOperations:
         for check_id in dict.fromkeys(check_ids):
             if check_id == ALIVE:
                 references.append(alive)
-            elif (state := nearest_check(self._visible().catalog, node, check_id)) is None:
+            elif (state := nearest_check(self._registry.visible().catalog, node, check_id)) is None:
                 raise Invalid(lost_check(node, check_id).message)
             else:
                 references.append(bound_check(state.service, check_id))
@@ -219,7 +223,7 @@ class KeyOperations:
 
     async def close(self, lock_session_id: str) -> Revision:
         """Close a lock session if it is open."""
-        done = await self._write([CloseLockSession(lock_session_id)])
+        done = await self._registry.write([CloseLockSession(lock_session_id)])
         self._node.sessions.ended(session_of(lock_session_id))
         return done.revision
 
@@ -227,7 +231,7 @@ class KeyOperations:
         """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
-        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
+        lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
         # Another node may have opened the lock session just now. Catch up with the log, and then
         # repeat the lookup.
         if lock_session is None:
@@ -261,16 +265,16 @@ class KeyOperations:
                     pass
                 else:
                     return
-        done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
-        if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
+        done = await self._registry.write([Attach(session_id, node.name, lease_ms, lease_ms)])
+        if self._registry.visible().catalog.lock_sessions.find(lock_session.id) is None:
             # The lock session was closed during the write, so remove the lease that the write
             # created.
-            await self._write([Detach(session_id)])
+            await self._registry.write([Detach(session_id)])
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
 
     def _open_one(self, lock_session_id: str) -> LockSession:
-        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
+        lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:
             raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
         return lock_session
@@ -291,14 +295,14 @@ class KeyOperations:
                     f"The event's {name} must not exceed {EVENT_TEXT_CHARS_MAX} characters.",
                     field=name,
                 )
-        done = await self._write([event])
+        done = await self._registry.write([event])
         unwrap(done.outcomes[0])
         return done.revision
 
     # Helpers
 
     async def _done(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
-        done = await self._write([command])
+        done = await self._registry.write([command])
         return done.revision, unwrap(done.outcomes[0]) == 1
 
     def _validate_put(self, command: PutKey) -> None:
@@ -320,7 +324,7 @@ class KeyOperations:
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
         """Raise ``Full`` if the writes would grow the store beyond its size limit."""
-        limit, keys = self._node.settings.keys_bytes_max, self._visible().catalog.keys
+        limit, keys = self._node.settings.keys_bytes_max, self._registry.visible().catalog.keys
         size, grows = self._node.catalog.keys.size, 0
         for put in puts:
             before = keys.find(put.key)

@@ -5,7 +5,6 @@ a provider sends it for itself before it stops. Only the operator's request may 
 because the provider does not undo its request after a restart.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -32,8 +31,7 @@ from waypost._server.catalog.overrides import RETAINED_MS
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
 from waypost._server.registry.auth.principals import PRINCIPAL, require, require_request
-from waypost._server.registry.node import Node
-from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
@@ -58,14 +56,9 @@ _RESERVED_KEYS: Final = frozenset((AS_OF_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KE
 class OverrideOperations:
     """The operations on overrides that all APIs share."""
 
-    def __init__(
-        self,
-        node: Node,
-        write: Callable[[list[Command]], Awaitable[wire.Outcomes]],
-        withdraw: Callable[[Iterable[InstanceKey]], Awaitable[None]],
-        visible: Callable[[], ReadView],
-    ) -> None:
-        self._node, self._write, self._withdraw, self._visible = node, write, withdraw, visible
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
 
     async def change(
         self,
@@ -87,11 +80,11 @@ class OverrideOperations:
         if catalog.version < V3:
             is_registered = instance_id in (catalog.service(service) or ())
             if not is_registered and (values.weight == 0 or values.enabled is False):
-                await self._withdraw([(service, instance_id)])
-            record = self._visible().record(service, instance_id)
+                await self._registry.withdraw([(service, instance_id)])
+            record = self._registry.visible().record(service, instance_id)
             held = Register(record.instance, record.session, *catalog.declared(record))
             commands = _direct_changes(held, command)
-        done = await self._write(commands)
+        done = await self._registry.write(commands)
         for outcome in done.outcomes:
             unwrap(outcome)
         return done.revision
@@ -136,7 +129,7 @@ class OverrideOperations:
         self._node.admit("list")
         if service:
             require_request(wire.RESOLVE, "resolve", service)
-        shows, table = self._visible().catalog.shows, self._node.catalog.overrides
+        shows, table = self._registry.visible().catalog.shows, self._node.catalog.overrides
         keys = [
             key
             async for key in cooperatively(list(table.layers))

@@ -3,6 +3,7 @@
 ``docs/reference/metrics.md`` is generated from ``GROUPS``.
 """
 
+from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -300,3 +301,18 @@ def metric(name: str, samples: Samples | float) -> Metric:
         samples = [({}, samples)]
     assert not samples or samples[0][0].keys() - {"le"} == set(labels), name
     return Metric(name, kind, help_, samples)
+
+
+class MetricSources:
+    """The functions that report the metrics of a node's components."""
+
+    def __init__(self) -> None:
+        self._sources: list[Callable[[], list[Metric]]] = []
+
+    def add(self, source: Callable[[], list[Metric]]) -> None:
+        """Add a function that is called for every scrape."""
+        self._sources.append(source)
+
+    def collect(self) -> list[Metric]:
+        """Return the current metrics of all sources."""
+        return [each for source in self._sources for each in source()]

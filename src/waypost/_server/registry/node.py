@@ -17,15 +17,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-import msgspec
-
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.features.traffic.load_rounds import LoadRounds
-from waypost._server.features.traffic.reports import Traffic
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import ConnectionTracker
@@ -64,14 +60,6 @@ class Startup(NamedTuple):
     """The revision that the node recovered from its data directory."""
 
 
-class BackupSchedule(msgspec.Struct, frozen=True):
-    """The state of a node's scheduled backups."""
-
-    every_s: float
-    age_s: float | None
-    """The age of the latest verified backup, or None if there is none yet."""
-
-
 class Node:
     """One registry node with its catalog, sessions and watches."""
 
@@ -95,10 +83,6 @@ class Node:
         self.catalog = catalog
         self.replica = Replica(catalog)
         self.observers = Observers(catalog, clock())
-        self.load_rounds = LoadRounds()
-        self.traffic = Traffic(
-            lambda: self.catalog, clock, wall_ms, is_collected=self.settings.collects_traffic
-        )
         self.startup = Startup(clock())
         self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
         self.offer = self.writes.offer
@@ -110,6 +94,8 @@ class Node:
         """Callbacks that run after an identity or the security mode changes."""
         self.on_tick: list[Callable[[], None]] = []
         """Callbacks that run as part of the node's periodic work."""
+        self.on_stop: list[Callable[[], None]] = []
+        """Callbacks that run when the node begins to stop, while its peers are still connected."""
         self.problems = Problems(clock())
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster, or None if this node cannot have peers."""
@@ -118,7 +104,6 @@ class Node:
         self._liveness = Liveness(self)
         self.expired_instances = ExpiredInstances(lambda: self.catalog)
         self.files = Files()
-        self.backup_schedule: Callable[[], BackupSchedule | None] = lambda: None
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
         self.admission = Admission()
@@ -126,8 +111,6 @@ class Node:
         self._is_leaving = self.is_stopping = False
         self.keys = keys or NodeKeys("", name)
         self.connection_tracker = ConnectionTracker(self.settings.limits, self.files, clock, self)
-        self.ports: dict[str, int] = {}
-        """The port numbers of the open "http" and "https" listeners, for the status report."""
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
@@ -147,8 +130,6 @@ class Node:
         self.problems.add(self.connection_tracker.problems, is_private=True)
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
-        self.reported_revision = (0, 0)
-        """A revision that a client reported but this node had not reached, and the report time."""
 
     # Start and stop
 
@@ -209,8 +190,8 @@ class Node:
     async def stop(self) -> None:
         """Reject new requests, wait for the writes that are in progress, and close the log."""
         self.is_stopping = True
-        self.load_rounds.close()
-        self.traffic.close()
+        for callback in self.on_stop:
+            callback()
         self.ticker.stop()
         if self._engine is not None:
             self.writes.flush()
@@ -379,11 +360,6 @@ class Node:
         """
         return self.freshness.is_cut_off()
 
-    def note_seen_by_client(self, revision: Revision) -> None:
-        """Record a revision that a client has seen, to detect that the log was rolled back."""
-        if revision > self.catalog.revision and not self.reported_revision[0]:
-            self.reported_revision = revision, self.clock()
-
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""
         return self.freshness.barrier()
@@ -451,7 +427,6 @@ class Node:
         if self.expired_instances:
             self.expired_instances.forget_old(self.writes.cluster_ms(now))
         self.cluster_version.tick()
-        self.traffic.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:

@@ -38,6 +38,8 @@ class Observers:
         self.consumers = Consumers()
         self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
         """Callbacks that receive the names of changed services before the watchers are notified."""
+        self.on_applied: list[Callable[[Revision, Applied], None]] = []
+        """Callbacks that run after every log entry. They must be fast, because writes wait."""
         self._bookmarked_ns = self._trimmed_ns = now_ns
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
@@ -48,7 +50,9 @@ class Observers:
                 listener(applied.changed)
             self.consumers.note_emptied(applied, catalog)
             self.watches.publish(applied.entry, applied.rerouted)
-        self.check_events.applied(index, applied, catalog)
+        self.check_events.applied(index, applied)
+        for callback in self.on_applied:
+            callback(index, applied)
         if applied.touched is not None:
             self.key_waits.publish(applied.touched)
 

@@ -46,7 +46,31 @@ class PeerSecurity(Protocol):
     async def admit(self, invited: Invited, address: str) -> Admitted: ...
 
 
-class PeerNodes(Protocol):
+Receiver = Callable[[bytes], Awaitable[bytes]]
+"""A function that handles a message from another node, and returns the response."""
+
+
+class Channel(Protocol):
+    """Sends one feature's messages to the same feature on other nodes."""
+
+    async def call(self, name: str, body: bytes, within_s: float = ...) -> bytes:
+        """Send a message to the named node and return its response, or raise ``Unavailable``."""
+        ...
+
+    def broadcast(self, body: bytes) -> None:
+        """Send a message to all other nodes, without waiting. A node that is away misses it."""
+        ...
+
+
+class PeerChannels(Protocol):
+    """The interface through which a feature reaches other nodes."""
+
+    def channel(self, method: str, on_message: Receiver) -> Channel:
+        """Pass incoming messages for ``method`` to ``on_message``, and return a sender."""
+        ...
+
+
+class PeerNodes(PeerChannels, Protocol):
     """The peer operations that a node and its APIs use."""
 
     @property
@@ -84,14 +108,6 @@ class PeerNodes(Protocol):
 
     async def call_owner(self, name: str, session: str) -> None:
         """Forward a session renewal to the node that owns the session."""
-        ...
-
-    async def call(self, name: str, method: str, body: bytes, within_s: float = ...) -> bytes:
-        """Call a method that the named node has registered with ``serve``."""
-        ...
-
-    def serve(self, method: str, handler: Callable[[int, bytes], Awaitable[bytes]]) -> None:
-        """Register the handler for a method that other nodes can call."""
         ...
 
     def members(self) -> list[MemberView]:

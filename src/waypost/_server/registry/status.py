@@ -8,7 +8,9 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 
 
-def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = True) -> NodeStatus:
+def status_of(
+    node: Node, sites: Sites | None, *, names_clients: bool, http_port: int, https_port: int
+) -> NodeStatus:
     """Return the status of a node.
 
     Problems that name services or clients are included only if ``names_clients`` is true.
@@ -43,8 +45,8 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         eviction_paused=node.eviction_pause.instances_kept,
         mode=node.catalog.mode,
         wall_ms=node.wall_ms(),
-        https_port=node.ports.get("https", 0),
-        http_port=node.ports.get("http", 0),
+        https_port=https_port,
+        http_port=http_port,
         has_users_certificate=node.settings.has_users_certificate,
         without_token=_anonymous_grants(node.catalog),
         cluster_version=node.catalog.version,

@@ -1,1 +1,6 @@
-"""The event loop, and the scheduling of work on it."""
+"""The event loop, and the scheduling of work on it.
+
+``scheduler`` shares each iteration of the loop between clients, and ``chunking`` splits long loops
+into slices. ``ticker`` runs periodic work, ``garbage`` schedules the garbage collector, and
+``problems`` collects the failures of components and background tasks.
+"""

@@ -130,9 +130,9 @@ async def test_reports_write_nothing_to_the_log(
     server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(server.server.native_address):
-        revision, report, reports = server.server.node.revision, server.registry.agents.report, []
+        revision, report, reports = server.server.node.revision, server.features.agents.report, []
         monkeypatch.setattr(
-            server.registry.agents, "report", lambda body: reports.append(body) or report(body)
+            server.features.agents, "report", lambda body: reports.append(body) or report(body)
         )
 
         await until(lambda: len(reports) > 3)

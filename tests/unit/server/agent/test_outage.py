@@ -218,9 +218,9 @@ async def test_updates_of_unknown_checks_do_not_prolong_an_outage(
     await cut(wire, agent)
     for number in range(20):
         await agent.put(f"agent/check/pass/unknown-{number}")
-    report, reports = server.registry.agents.report, []
+    report, reports = server.features.agents.report, []
     monkeypatch.setattr(
-        server.registry.agents, "report", lambda body: reports.append(body) or report(body)
+        server.features.agents, "report", lambda body: reports.append(body) or report(body)
     )
 
     wire.switch(server.server.native_address)

@@ -14,7 +14,7 @@ async def test_agent_serves_the_equivalent_weights(server: Mounted) -> None:
     async with running(server.server.native_address) as agent:
         host, port = split_host_port(agent.agent.addresses["dns"])
         for shares, weights in (({"1": 75, "2": 25}, {1: 255, 2: 85}), ({"3": 100}, {3: 255})):
-            await server.registry.routing.set_split("web", shares)
+            await server.features.routing.set_split("web", shares)
 
             query = dns.message.make_query("web.service.consul", "SRV")
             (records,) = (await dns.asyncquery.udp(query, host, port=port, timeout=10)).answer

@@ -20,6 +20,7 @@ class Mounted:
     def __init__(self, server: Server) -> None:
         self.server = server
         self.registry: NodeRegistry = server.registry
+        self.features = server.features
         self.client = httpx2.AsyncClient(
             base_url=f"http://{server.http_address}", timeout=10, verify=False
         )

@@ -292,7 +292,7 @@ def operations(api: str, server: Mounted) -> Iterator[str]:
     else:
         reads = server.registry.unfiltered
         router = (
-            EurekaApi(server.registry, reads) if api == "eureka" else PrometheusApi(reads)
+            EurekaApi(server.features, reads) if api == "eureka" else PrometheusApi(reads)
         ).router
         for path, routes in router.resources.items():
             yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
@@ -326,7 +326,7 @@ class Stage:
         self.lock = ""
 
     async def enforce(self) -> None:
-        handle = self.there.registry.identities.handle
+        handle = self.there.features.identities.handle
         for name, grants in GRANTS.items():
             await handle(AccessRequest("allow", name, grants, sha256_of(token_for(name))))
             self.act_for("ann")
@@ -337,14 +337,14 @@ class Stage:
 
     async def set(self) -> None:
         """Put everything there, whatever became of it."""
-        registry = self.there.registry
+        registry, features = self.there.registry, self.there.features
         self.act_for("ann")
         for other in {*registry.unfiltered.catalog.service_names()} - {"orders"}:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
-        await registry.put_node(NodeEntry("machine", "127.1.0.1"))
+        await features.checks.put_node(NodeEntry("machine", "127.1.0.1"))
         ended = Rollout("2", {"": 100}, (1,), 0, state="aborted")
-        await registry.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
+        await features.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
         self.act_for("orders")
         url = f"http://{self.there.server.http_address}/healthz?{SECRET}"
         checks = (
@@ -354,11 +354,11 @@ class Stage:
         instance = Instance("orders", "o-1", "127.1.0.1", 80, node="machine")
         await registry.register(instance, ttl_ms=3_600_000, checks=checks)
         for each in checks:
-            await registry.report_check("orders", "o-1", each.id, "passing", SECRET)
+            await features.checks.report("orders", "o-1", each.id, "passing", SECRET)
         if registry.unfiltered.catalog.lock_sessions.find(self.lock) is None:
             request = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
-            _, self.lock = await registry.keys.open(request)
-        await registry.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
+            _, self.lock = await features.keys.open(request)
+        await features.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
 
     def state(self) -> list[object]:
         """All that somebody else could have changed."""
@@ -432,7 +432,7 @@ async def test_documented_permissions_match_the_responses(server: Mounted) -> No
     }
     for name, grants in singles.items():
         request = AccessRequest("allow", name, grants, sha256_of(token_for(name)))
-        await server.registry.identities.handle(request)
+        await server.features.identities.handle(request)
     wrong: list[str] = []
     for operation, key in zip(OPERATIONS, operations("http", server), strict=True):
         for attempt in HTTP[key][:1]:

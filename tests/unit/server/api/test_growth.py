@@ -86,9 +86,9 @@ async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     request = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
     apis = {
-        "": RestApi(registry, registry.unfiltered),
-        "/v1/": ConsulApi(registry, registry.unfiltered, ""),
-        "/eureka/": EurekaApi(registry, registry.unfiltered),
+        "": RestApi(server.features, registry.unfiltered),
+        "/v1/": ConsulApi(server.features, registry.unfiltered, ""),
+        "/eureka/": EurekaApi(server.features, registry.unfiltered),
     }
 
     for prefix, api in apis.items():

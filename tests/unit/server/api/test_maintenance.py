@@ -53,7 +53,7 @@ def health(server: Mounted) -> str:
 
 async def secure(server: Mounted, registrant: str) -> None:
     """Enforce authentication, and make the test's own writes as ``registrant``."""
-    handle, node = server.registry.identities.handle, server.server.node
+    handle, node = server.features.identities.handle, server.server.node
     for name, grants in GRANTS.items():
         await handle(AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
         PRINCIPAL.set(principal_of(node, TOKENS["admin"]))

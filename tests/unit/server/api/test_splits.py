@@ -37,7 +37,7 @@ def bearer(name: str) -> dict[str, str]:
 
 
 async def enforce(server: Mounted) -> None:
-    handle = server.registry.identities.handle
+    handle = server.features.identities.handle
     for name, grants in GRANTS.items():
         await handle(wire.AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
         PRINCIPAL.set(principal_of(server.server.node, TOKENS["admin"]))
@@ -68,9 +68,9 @@ async def test_long_list_is_marked_as_incomplete(
 ) -> None:
     monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 150)
     for name in "ba":
-        await server.registry.routing.set_split(name, SHARES)
+        await server.features.routing.set_split(name, SHARES)
 
-    listed = await server.registry.routing.listed()
+    listed = await server.features.routing.listed()
 
     assert ([each.service for each in listed.splits], listed.has_more) == (["a"], True)
 
@@ -110,7 +110,7 @@ async def test_operator_and_node_appear_in_the_history_of_a_secured_registry(
     body = {"shares": {"1": 100}}
     await server.request(SPLIT, 403, method="PUT", json=body, headers=bearer("provider"))
     await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))
-    await server.registry.routing.write("orders", rolling(state="rolled_back", why="20% errors"))
+    await server.features.routing.write("orders", rolling(state="rolled_back", why="20% errors"))
 
     node, ops = (await server.request("/api/v1/history", headers=bearer("ops"))).json()["splits"]
     hidden = (await server.request("/api/v1/history", headers=bearer("provider"))).json()["splits"]
@@ -125,9 +125,9 @@ async def test_operator_and_node_appear_in_the_history_of_a_secured_registry(
 async def test_history_pages_contain_every_change_once(server: Mounted, limit: int) -> None:
     kinds = "ssiisisssiiis"
     for number, kind in enumerate(kinds):
-        await server.registry.routing.set_split("other", SHARES)
+        await server.features.routing.set_split("other", SHARES)
         if kind == "s":
-            await server.registry.routing.set_split("orders", SHARES)
+            await server.features.routing.set_split("orders", SHARES)
         else:
             await server.register("orders", f"o-{number}")
 
@@ -147,7 +147,7 @@ async def test_history_pages_contain_every_change_once(server: Mounted, limit: i
 
 
 async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
-    await server.registry.routing.set_split("orders", SHARES)
+    await server.features.routing.set_split("orders", SHARES)
     old, new = await greeted(server), await greeted(server)
     old.request(wire.WATCH, wire.Watch("orders"))
     new.request(wire.WATCH, wire.Watch("orders", rule=True))
@@ -156,7 +156,7 @@ async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
 
     await server.register("orders", "o-1")
     assert [(await peer.frame())[0] for peer in (old, new)] == [wire.CHANGES] * 2
-    await server.registry.routing.clear("orders")
+    await server.features.routing.clear("orders")
 
     assert (await old.frame())[0] == wire.BOOKMARK
     kind, _, body = await new.frame()
@@ -170,7 +170,7 @@ async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
 
 
 async def test_client_cannot_write_or_displace_a_rollout(server: Mounted) -> None:
-    revision = await server.registry.routing.write("orders", rolling(state="paused"))
+    revision = await server.features.routing.write("orders", rolling(state="paused"))
     peer = await greeted(server)
 
     for command in SetRouting("pay", rolling()), SetRouting("orders", None, revision):
@@ -189,7 +189,7 @@ async def test_rule_change_ends_a_blocking_query(server: Mounted) -> None:
     while len(watches) == before:
         await asyncio.sleep(0.001)
 
-    revision = await server.registry.routing.set_split("orders", SHARES)
+    revision = await server.features.routing.set_split("orders", SHARES)
 
     assert (await blocked).headers["x-consul-index"] == str(revision)
 
@@ -207,13 +207,13 @@ async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: Mou
 async def test_rule_of_a_service_without_instances_does_not_make_it_missing(
     server: Mounted,
 ) -> None:
-    await server.registry.routing.set_split("orders", SHARES)
+    await server.features.routing.set_split("orders", SHARES)
 
     assert (await server.request("/api/v1/overview")).json()["matching"] == 0
 
 
 async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> None:
-    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+    await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
     await enforce(server)
 
     async def shows(name: str, path: str) -> bool:
@@ -226,7 +226,7 @@ async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> Non
 
 
 async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: Mounted) -> None:
-    await server.registry.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+    await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
 
     await server.request(ROLLOUT, method="POST", json={"action": "resume"})
 

@@ -33,7 +33,7 @@ class Lab:
     """A node with the service "orders", and the counts that it has received."""
 
     def __init__(self, there: Mounted) -> None:
-        self.there, self.traffic = there, there.server.node.traffic
+        self.there, self.traffic = there, there.server.features.traffic
         self.address = str(there.server.native_address)
         self.seen: list[tuple[str, str, dict[str, Counts]]] = []
         self.traffic.on_counts.append(lambda *each: self.seen.append(each))
@@ -247,7 +247,7 @@ async def test_reporting_and_reading_follow_the_grants() -> None:
     tokens = {name: token_of(name.encode().ljust(32, b".")) for name in grants}
     async with opened() as lab:
         await lab.there.register("billing", "b-1", host="127.1.0.1")
-        handle = lab.there.registry.identities.handle
+        handle = lab.there.features.identities.handle
         for name, each in grants.items():
             await handle(wire.AccessRequest("allow", name, each, sha256_of(tokens[name])))
             PRINCIPAL.set(principal_of(lab.there.server.node, tokens["ann"]))

@@ -43,7 +43,7 @@ async def test_new_node_starts_at_the_newest_version(tmp_path: Path) -> None:
 
     assert registry.status(None).cluster_version == NEWEST
     assert registry.status(None).warnings == []
-    await registry._node.stop()
+    await registry.node.stop()
 
 
 async def test_new_cluster_starts_at_the_newest_version(tmp_path: Path) -> None:
@@ -64,13 +64,13 @@ async def test_old_directory_keeps_its_version_until_upgraded(tmp_path: Path) ->
     assert "waypost cluster upgrade" in registry.status(None).warnings[0]
 
     await registry.cluster(ClusterRequest("upgrade"))
-    await registry._node.stop()
+    await registry.node.stop()
 
     assert inspect_directory(tmp_path / "data").directory.damage == []
     registry = await open_registry(tmp_path / "data")
     assert registry.status(None).cluster_version == NEWEST
     assert registry.status(None).warnings == []
-    await registry._node.stop()
+    await registry.node.stop()
 
 
 async def test_new_command_is_rejected_until_the_version_is_raised(
@@ -84,7 +84,7 @@ async def test_new_command_is_rejected_until_the_version_is_raised(
         await registry.write([FireEvent("e-1", "deploy")])
     await registry.cluster(ClusterRequest("upgrade"))
     await registry.write([FireEvent("e-1", "deploy")])
-    await registry._node.stop()
+    await registry.node.stop()
 
 
 async def test_version_is_not_raised_while_a_member_is_down(

@@ -19,17 +19,18 @@ async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> 
                 for name, node in nodes.items()
             ) or not all(node.catalog.service("orders") for node in nodes.values()):
                 await asyncio.sleep(0.02)
+        traffics = {name: server.features.traffic for name, server in world.up.items()}
         seen = {name: list[str]() for name in nodes}
-        for name, node in nodes.items():
-            node.traffic.on_counts.append(lambda identity, *_, n=name: seen[n].append(identity))
+        for name, traffic in traffics.items():
+            traffic.on_counts.append(lambda identity, *_, n=name: seen[n].append(identity))
 
-        for name, node in nodes.items():
+        for name, traffic in traffics.items():
             rows = [InstanceCounts("o-1", "", Counts(3, 1, {9: 2}))]
-            node.traffic.report(name, TrafficReport("shop", 5_000, {"orders": rows}))
+            traffic.report(name, TrafficReport("shop", 5_000, {"orders": rows}))
 
         async with asyncio.timeout(20):
             while any(set(identities) != set(nodes) for identities in seen.values()):
                 await asyncio.sleep(0.02)
         assert {len(identities) for identities in seen.values()} == {len(nodes)}
-        for node in nodes.values():  # Prometheus adds up the nodes, so each exports only its own.
-            assert [counts.requests for *_, counts in node.traffic.store.own_counts()] == [3]
+        for traffic in traffics.values():  # Prometheus adds up the nodes' own counts.
+            assert [counts.requests for *_, counts in traffic.store.own_counts()] == [3]

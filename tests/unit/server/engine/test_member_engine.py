@@ -121,7 +121,7 @@ async def test_failed_fsync_stops_the_node_without_acknowledging() -> None:
         await write
     with pytest.raises(ReadOnly, match="restart it"):
         await harness.register(3)
-    assert harness.registry.is_ready() == (
+    assert harness.node.is_ready() == (
         False,
         "This node has failed and is read-only. Check its log and restart it.",
     )
@@ -184,10 +184,10 @@ async def test_full_disk_makes_the_node_read_only_until_space_is_freed() -> None
         while True:  # The writes are large, so they soon fill the preallocated segment.
             await harness.registry.write(large_write(harness))
     assert (await harness.state())["o-1"] == "1"
-    assert not harness.registry.is_ready()[0]
+    assert not harness.node.is_ready()[0]
 
     harness.disk.capacity = None
-    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await wait_until(lambda: harness.node.is_ready()[0], "the node is ready")
     await harness.register(2)
     assert (await harness.state())["o-2"] == "1"
     await harness.node.stop()
@@ -350,7 +350,7 @@ async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None
     if restarts:
         await harness.node.stop()
         await harness.open()
-        await wait_until(lambda: not harness.registry.is_ready()[0], "the node is read-only")
+        await wait_until(lambda: not harness.node.is_ready()[0], "the node is read-only")
 
     session = harness.node.catalog.sessions.find("crashes")
     assert session is not None
@@ -365,7 +365,7 @@ async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None
     assert await harness.state() == {"stays": "1"}
 
     harness.disk.capacity = None
-    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await wait_until(lambda: harness.node.is_ready()[0], "the node is ready")
     await harness.register(1)
     await harness.node.stop()
     await harness.open()
@@ -427,12 +427,12 @@ async def test_read_only_file_system_serves_reads_and_recovers() -> None:
 
     await harness.open()
     assert await harness.state() == {"o-1": "1"}
-    assert not harness.registry.is_ready()[0]
+    assert not harness.node.is_ready()[0]
     with pytest.raises(ReadOnly):
         await harness.registry.write([Deregister("orders", "o-1")])
 
     harness.disk.before = None
-    await wait_until(lambda: harness.registry.is_ready()[0], "the node is ready")
+    await wait_until(lambda: harness.node.is_ready()[0], "the node is ready")
     await harness.register(2)
     await harness.node.stop()
     await harness.open()

@@ -16,9 +16,11 @@ from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, Identity
 from waypost._protocol.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
+from waypost._server.app import build_features
 from waypost._server.catalog.rows import Records, pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
@@ -148,7 +150,7 @@ SAME_FOR_ALL = {
 
 
 @asynccontextmanager
-async def registry_with_secrets() -> AsyncIterator[tuple[NodeRegistry, ReadView]]:
+async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
     """Yield a registry of two sites, and the view of a principal that may only resolve ``web``."""
 
     async def caught_up() -> None:
@@ -159,21 +161,22 @@ async def registry_with_secrets() -> AsyncIterator[tuple[NodeRegistry, ReadView]
     other.cluster = "b"
     other.update(1, {SECRET: {"i": other.row_of(RECORD)}})
     registry = NodeRegistry(node, sites=Sites(node, "a", [other]))
+    features = build_features(registry)
     try:
-        await registry.keys.put(PutKey(SECRET, b""))
-        await registry.keys.fire(FireEvent("0" * 36, SECRET))
-        await registry.put_node(NodeEntry(SECRET, "127.0.0.1"))
-        await registry.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
+        await features.keys.put(PutKey(SECRET, b""))
+        await features.keys.fire(FireEvent("0" * 36, SECRET))
+        await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
+        await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
         await registry.register(RECORD.instance, ttl_ms=0)
         check = Check(SECRET, kind="manual")
-        await registry.put_check(
+        await features.checks.put(
             "", "", Check("disk", kind="manual"), node=SECRET, output=SECRET, status="passing"
         )
-        await registry.put_check(SECRET, "i", check, status="warning")
+        await features.checks.put(SECRET, "i", check, status="warning")
         principal = OperatorPrincipal(node)
         principal.identity = Identity("web", Grants(resolve=("web",)), 1)
         principal.is_limited = True
-        yield registry, registry.view(principal)
+        yield features, registry.view(principal)
     finally:
         await node.stop()
 
@@ -201,8 +204,8 @@ def test_every_member_of_the_interface_is_classified() -> None:
 
 @pytest.mark.parametrize("member", REFUSED)
 async def test_hidden_name_is_denied(member: str) -> None:
-    async with registry_with_secrets() as (registry, view):
-        await result_of(REFUSED[member], registry.unfiltered)
+    async with registry_with_secrets() as (features, view):
+        await result_of(REFUSED[member], features.registry.unfiltered)
         for each in (view, view.at_site("b"), view.across_sites()):
             with pytest.raises(Denied):
                 await result_of(REFUSED[member], each)
@@ -210,15 +213,15 @@ async def test_hidden_name_is_denied(member: str) -> None:
 
 @pytest.mark.parametrize("member", OMITTED)
 async def test_hidden_entry_is_omitted(member: str) -> None:
-    async with registry_with_secrets() as (registry, view):
-        assert SECRET in await result_of(OMITTED[member], registry.unfiltered)
+    async with registry_with_secrets() as (features, view):
+        assert SECRET in await result_of(OMITTED[member], features.registry.unfiltered)
         for each in (view, view.at_site("b"), view.across_sites()):
             assert SECRET not in await result_of(OMITTED[member], each)
 
 
 async def test_lock_session_of_another_principal_is_not_found() -> None:
-    async with registry_with_secrets() as (registry, view):
-        (session,) = registry.unfiltered.catalog.lock_sessions.all()
+    async with registry_with_secrets() as (features, view):
+        (session,) = features.registry.unfiltered.catalog.lock_sessions.all()
 
         assert view.catalog.lock_sessions.find(session.id) is None
 
@@ -231,17 +234,17 @@ async def test_listeners_get_no_changes_of_hidden_services() -> None:
         view.on_site_change(sites.extend)
         return [recorder.received, checks, sites]
 
-    async with registry_with_secrets() as (registry, view):
-        whole, filtered = subscribe(registry.unfiltered), subscribe(view)
-        await registry.report_check(SECRET, "i", SECRET, "critical")
+    async with registry_with_secrets() as (features, view):
+        whole, filtered = subscribe(features.registry.unfiltered), subscribe(view)
+        await features.checks.report(SECRET, "i", SECRET, "critical")
 
         assert all(SECRET in repr(received) for received in whole)
         assert SECRET not in repr(filtered)
 
 
 async def test_dns_shows_own_nodes_instead_of_a_hidden_service_named_consul() -> None:
-    async with registry_with_secrets() as (registry, view):
-        await registry.register(Instance("consul", SECRET, "127.0.0.1", 1), ttl_ms=0)
+    async with registry_with_secrets() as (features, view):
+        await features.registry.register(Instance("consul", SECRET, "127.0.0.1", 1), ttl_ms=0)
         dns = CatalogView(view, "127.0.0.1:8300")
 
         assert not dns.hides("consul")
@@ -250,10 +253,10 @@ async def test_dns_shows_own_nodes_instead_of_a_hidden_service_named_consul() ->
 
 
 async def test_idle_view_does_not_keep_a_replaced_catalog() -> None:
-    async with registry_with_secrets() as (registry, view):
-        before = registry.unfiltered.catalog
+    async with registry_with_secrets() as (features, view):
+        before = features.registry.unfiltered.catalog
         view.catalog.service("web")
-        registry._node.restored(Catalog())
+        features.registry.node.restored(Catalog())
 
         assert not any(isinstance(each, FilteredCatalog) for each in gc.get_referrers(before))
 
@@ -269,7 +272,6 @@ MAY_READ_UNFILTERED = {
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "xds/server.py": "the shared resource cache, which each stream reads through its own view",
     "nacos/app.py": "logins, and the default view",
-    "nacos/server.py": "the shared host lists, which check the principal on each request",
     "nacos/connected_client.py": "the auth mode, and the client's own standby registrations",
     "nacos/logins.py": "identities",
     "nacos/registrations.py": "conflicts between writes",

@@ -8,7 +8,7 @@ async def test_consul_backend_ignores_split_weights() -> None:
     async with mounted() as server:
         await server.register("web", "a", version="1", weight=7)
         await server.register("web", "b", version="2", weight=3)
-        await server.registry.routing.set_split("web", {"1": 100})
+        await server.features.routing.set_split("web", {"1": 100})
         body = (await server.request("/v1/health/service/web")).content
 
     instances = [_entry_of(_decode_row(row)).instance for row in _decode_rows(body)]

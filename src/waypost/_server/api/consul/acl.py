@@ -15,7 +15,7 @@ from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.features.access.workload_logins import current_workload
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.features.container import Features
 
 _BODY_BYTES_MAX: Final = 8 << 10
 """The maximum size of a login request. It is small because the client is unauthenticated."""
@@ -27,23 +27,23 @@ class _Login(msgspec.Struct):
 
 async def log_in(call: Call) -> BufferedResponse:
     """Log in a client that is already authenticated, or that needs no token."""
-    return await login_response(call.registry, call.request)
+    return await login_response(call.features, call.request)
 
 
-async def login_response(registry: NodeRegistry, request: Request) -> BufferedResponse:
+async def login_response(features: Features, request: Request) -> BufferedResponse:
     """Exchange the JWT in a request for a token that no other login shares."""
-    if registry.logins.mode == "open":
+    if features.logins.mode == "open":
         raise why_absent("acl/login")
     text = decode(await read_body(request, _BODY_BYTES_MAX), _Login).bearertoken
-    issued = await registry.workload_logins.log_in(text, request.client.info, is_shared=False)
+    issued = await features.workload_logins.log_in(text, request.client.info, is_shared=False)
     return _token_response(issued.identity, issued.token)
 
 
 async def log_out(call: Call) -> BufferedResponse:
     """End the request's token."""
-    if call.registry.logins.mode == "open":
+    if call.features.logins.mode == "open":
         raise why_absent("acl/logout")
-    await call.registry.workload_logins.log_out()
+    await call.features.workload_logins.log_out()
     return call.plain(True)
 
 

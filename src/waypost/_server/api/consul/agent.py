@@ -512,7 +512,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     record = await _require_record(call, is_leaving=is_on)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
-    key, overrides = (instance.service, instance.id), call.registry.overrides
+    key, overrides = (instance.service, instance.id), call.features.overrides
     # A provider can only call the agent of its own machine.
     own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
     is_own_machine = "node" not in call.query or call.client_address in own_addresses
@@ -654,7 +654,7 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
     if call.agent is not None and check.kind in DIALLED_KINDS:
         call.agent.require_grant()
         return msgspec.structs.replace(check, registered_from=BY_AGENT + call.agent.name)
-    (check,) = call.registry.checks_from(call.sender, (check,))
+    (check,) = call.features.checks.checks_from(call.sender, (check,))
     return check
 
 
@@ -746,11 +746,11 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
 async def _report(call: Call, status: CheckStatus, output: str) -> BufferedResponse:
     # Fail early if this server has no quorum. Its catalog may be missing a recently added check,
     # and the client would get a misleading 404.
-    await call.registry.require_majority()
+    await call.registry.node.freshness.require_majority()
     state = await _require_check(call, Agent(call))
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
-    await call.registry.report_check(
+    await call.features.checks.report(
         state.service, state.id, state.check.id, status, output, node=state.node
     )
     return BufferedResponse.of()

@@ -24,8 +24,8 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PROTOCOL
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -47,11 +47,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
     name = "consul"
 
     def __init__(
-        self, registry: NodeRegistry, reads: ReadView, address: str, datacenter: str = DATACENTER
+        self, features: Features, reads: ReadView, address: str, datacenter: str = DATACENTER
     ) -> None:
         """Create the API. ``address`` is the native address that this node advertises."""
         super().__init__(Router(ROUTES, {"rest": ".*"}), reads)
-        self._registry = registry
+        self._features = features
         self.state = ConsulState(self.reads, address, datacenter)
 
     def filtered_for(self, reads: ReadView) -> "ConsulApi":
@@ -110,7 +110,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
             return None
         PROTOCOL.set(self.name)
         try:
-            return await login_response(self._registry, request)
+            return await login_response(self._features, request)
         except WaypostError as refusal:
             request.client.info.note_refusal(refusal)
             return self.error_response(refusal)
@@ -124,7 +124,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         rest = parameters.get("rest", "")
         state = self._state_for(route, query.datacenter.lower()) if self.state.sites else self.state
         return route.handler(
-            Call(self._registry, state, rest, query, request.client.address, request)
+            Call(self._features, state, rest, query, request.client.address, request)
         )
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:

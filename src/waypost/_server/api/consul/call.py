@@ -29,8 +29,8 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
-from waypost._server.features.checks.checks import validate_check_command
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.features.checks.operations import validate_check_command
+from waypost._server.features.container import Features
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
@@ -79,6 +79,7 @@ class Call:
     __slots__ = (
         "_age_ms",
         "client_address",
+        "features",
         "query",
         "reads",
         "registry",
@@ -89,7 +90,7 @@ class Call:
 
     def __init__(
         self,
-        registry: NodeRegistry,
+        features: Features,
         state: ConsulState,
         rest: str,
         query: ConsulQuery,
@@ -97,7 +98,8 @@ class Call:
         request: Request,
     ) -> None:
         self.state = state
-        self.registry = registry
+        self.features = features
+        self.registry = features.registry
         self.reads = state.reads
         self.rest = rest
         """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
@@ -115,7 +117,7 @@ class Call:
         Only clients on the same machine as this node may add script checks.
         """
         sender = self.sender
-        return self.registry.scripts_on if sender and is_loopback(sender) else ""
+        return self.features.checks.scripts_on if sender and is_loopback(sender) else ""
 
     @property
     def agent(self) -> ForwardingAgent | None:

@@ -47,7 +47,7 @@ async def fire(call: Call) -> BufferedResponse:
         query.one("service"),
         query.one("tag"),
     )
-    await call.written(await call.registry.keys.fire(event))
+    await call.written(await call.features.keys.fire(event))
     return call.plain(_view(event, 0))
 
 

@@ -56,7 +56,7 @@ def pair_view(pair: Pair) -> PairView:
 async def get(call: Call) -> Response:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
     query, prefix = call.query, call.rest
-    call.registry.note_read(prefix)
+    call.features.keys.note_read(prefix)
     if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
         build = partial(_names if "keys" in query else _pairs, call)
@@ -94,7 +94,7 @@ async def put(call: Call) -> BufferedResponse:
     holder = query.one("acquire")
     command = PutKey(key, value, flags, cas, holder, query.one("release"))
     try:
-        revision, done = await call.registry.keys.put(command)
+        revision, done = await call.features.keys.put(command)
     except UnknownLockSession:
         raise ConsulError(500, f'invalid session "{holder}"') from None
     await call.written(revision)
@@ -109,7 +109,7 @@ async def delete(call: Call) -> BufferedResponse:
     is_prefix = "recurse" in query
     key = call.rest if is_prefix else _key_of(call)
     command = DropKey(key, is_prefix, _number(query, "cas", -1))
-    revision, done = await call.registry.keys.drop(command)
+    revision, done = await call.features.keys.drop(command)
     await call.written(revision)
     return call.plain(done)
 

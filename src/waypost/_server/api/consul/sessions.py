@@ -122,7 +122,7 @@ async def create(call: Call) -> BufferedResponse:
             f"released if the machine died. {USE_AGENT}, or set a TTL.",
         )
     try:
-        revision, lock_session_id = await call.registry.keys.open(opened)
+        revision, lock_session_id = await call.features.keys.open(opened)
     except Invalid as error:
         raise ConsulError(400 if error.field else 500, error.message) from None
     await call.written(revision)
@@ -132,7 +132,7 @@ async def create(call: Call) -> BufferedResponse:
 async def destroy(call: Call) -> BufferedResponse:
     """Destroy a lock session. This also succeeds if the session does not exist."""
     call.check_datacenter()
-    await call.written(await call.registry.keys.close(_id_of(call)))
+    await call.written(await call.features.keys.close(_id_of(call)))
     return call.plain(True)
 
 
@@ -141,7 +141,7 @@ async def renew(call: Call) -> BufferedResponse:
     call.check_datacenter()
     lock_session_id = _id_of(call)
     try:
-        lock_session = await call.registry.keys.renew(lock_session_id)
+        lock_session = await call.features.keys.renew(lock_session_id)
     except UnknownLockSession:
         raise ConsulError(404, f"Session id '{lock_session_id[:200]}' not found") from None
     return call.plain([session_view(lock_session)])

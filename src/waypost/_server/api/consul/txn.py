@@ -331,7 +331,7 @@ async def transact(call: Call) -> BufferedResponse:
         return _conflict(call, await _all_errors(call, steps, made))
     is_reading = all(is_read(each) for each in operations)
     index = await call.read(CONSTANT) if is_reading else 0
-    revision, done = await call.registry.keys.transact(operations)
+    revision, done = await call.features.keys.transact(operations)
     await call.written(revision)
     await _withdraw_deleted(call, steps, done)
     if done.missed:
@@ -466,7 +466,7 @@ async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) ->
     await call.make_certain()
     errors = {number: each for number, each in enumerate(made) if isinstance(each, str)}
     others = {number: each for number, each in enumerate(made) if not isinstance(each, str)}
-    missed = call.registry.keys.rehearse(list(others.values())).missed
+    missed = call.features.keys.rehearse(list(others.values())).missed
     errors |= {(number := list(others)[n]): _error_of(steps[number], miss) for n, miss in missed}
     return [_Error(number, errors[number]) for number in sorted(errors)]
 

@@ -106,7 +106,7 @@ class DnsServer:
         self._zone.own_address = self._own_address(address[0])
         for each in self._datagrams:
             asyncio.get_running_loop().add_reader(each, each.on_readable)
-        self._registry.count_also(self._counts.metrics)
+        self._registry.metrics.add(self._counts.metrics)
         return address
 
     def start_tls(

@@ -41,6 +41,7 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.features.container import Features
 from waypost._server.interop.eureka.bodies import (
     REASON_DOWN,
     WHY_OWN_DRAIN,
@@ -59,7 +60,6 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import id_of, service_of
 from waypost._server.registry.auth.principals import require
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Health, Instance, InstanceId, InstanceKey, ServiceName
@@ -88,7 +88,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
     name = "eureka"
 
     def __init__(
-        self, registry: NodeRegistry, reads: ReadView, view: CatalogView | None = None
+        self, features: Features, reads: ReadView, view: CatalogView | None = None
     ) -> None:
         one = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
@@ -107,7 +107,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
             Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
         ]
         super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
-        self.registry = registry
+        self.features = features
+        self.registry = features.registry
         self._view = CatalogView(self.reads) if view is None else view
         self._registering = WeakValueDictionary[InstanceKey, asyncio.Lock]()
         """A lock for each instance whose registration is in progress on this node."""
@@ -120,7 +121,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         cache is safe.
         """
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
-        filtered = EurekaApi(self.registry, reads, view)
+        filtered = EurekaApi(self.features, reads, view)
         filtered._registering = self._registering
         return filtered
 
@@ -181,7 +182,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         # Reject delta requests if this node has no quorum. Its data may be stale, and the client
         # would apply the stale delta on top of newer data from another node.
         if what == "delta":
-            await self.registry.require_majority()
+            await self.registry.node.freshness.require_majority()
         body = await self._view_for(request).encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
@@ -277,7 +278,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _override(self, request: Request, app: str, instance: str) -> Response:
         key, query = (service_of(app), id_of(instance)), _query(request)
-        status, overrides = read_status(query.get("value", ""), "value"), self.registry.overrides
+        status, overrides = read_status(query.get("value", ""), "value"), self.features.overrides
         require(SetHealth(*key, "passing"))
         await self.reads.make_fresh(_LATEST)
         record = (self.reads.catalog.service(key[0]) or {}).get(key[1])
@@ -306,12 +307,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
         keeps_health = is_maintenance(declared[1]) and not dirty_ms_of(record)
         if override_of(*declared) != "UNKNOWN" and not keeps_health:
             await self.registry.set_health(*key, health, why)
-        await self.registry.overrides.end_maintenance(key)
+        await self.features.overrides.end_maintenance(key)
         return BufferedResponse.of()
 
     async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
         values = OperatorValues(meta=own_meta(_query(request)))
-        await self.registry.overrides.change(service_of(app), id_of(instance), values)
+        await self.features.overrides.change(service_of(app), id_of(instance), values)
         return BufferedResponse.of()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:

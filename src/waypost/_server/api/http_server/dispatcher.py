@@ -175,7 +175,7 @@ class ApiDispatcher:
         """
         if path == "/healthz":
             return BufferedResponse.of(b"alive\n", 200, TEXT)
-        is_ready, _ = self._registry.is_ready()
+        is_ready, _ = self._registry.node.is_ready()
         return BufferedResponse.of(
             b"ready\n" if is_ready else b"busy\n", 200 if is_ready else 503, TEXT
         )

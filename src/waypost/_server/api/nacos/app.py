@@ -34,10 +34,10 @@ from waypost._server.api.nacos.parameters import NacosParameters, read_parameter
 from waypost._server.api.nacos.payloads import Envelope, NoConfig, NotServed, message_of
 from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import host_of, id_of, meta_of, timeouts_ms
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
@@ -75,15 +75,15 @@ class NacosApi(HttpApi[_Route]):
     name = "nacos"
     has_login = True
 
-    def __init__(self, node: Node, registry: NodeRegistry, view: CatalogView) -> None:
-        self._configs = ConfigRoutes(registry)
+    def __init__(self, node: Node, features: Features, view: CatalogView) -> None:
+        self._configs = ConfigRoutes(features)
         self._admin = AdminRoutes(view, self._configs)
         routes = [*self._naming_routes(), *self._config_routes(), *self._server_routes()]
-        super().__init__(Router(routes), registry.unfiltered)
-        self.registry = registry
+        super().__init__(Router(routes), features.registry.unfiltered)
+        self.features = features
         self._node = node
         self._view = view
-        self._registrations = Registrations(node, registry)
+        self._registrations = Registrations(node, features)
 
     def _naming_routes(self) -> list[_Route]:
         admin = self._admin
@@ -312,7 +312,7 @@ class NacosApi(HttpApi[_Route]):
         weight = None if given.weight is None else host.own_weight
         values = OperatorValues(weight, enabled, meta_of(host.metadata))
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
-        await self.registry.overrides.change(*key, values, ("meta",) if given.metadata else ())
+        await self.features.overrides.change(*key, values, ("meta",) if given.metadata else ())
         return "ok"
 
     async def _change_metadata(self, given: NacosParameters) -> object:
@@ -330,7 +330,7 @@ class NacosApi(HttpApi[_Route]):
             else:
                 values, reset = OperatorValues(meta=pairs), ()
             try:
-                await self.registry.overrides.change(*key, values, reset)
+                await self.features.overrides.change(*key, values, reset)
             except (UnknownInstance, UnknownService):
                 continue  # The instance was removed meanwhile.
             kind = "ephemeral" if host.ephemeral else "persist"

@@ -27,9 +27,9 @@ from waypost._server.api.nacos.payloads import (
     NotServed,
 )
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.features.container import Features
 from waypost._server.interop.nacos.names import PUBLIC
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 
@@ -44,8 +44,9 @@ _END_OF_CONFIG, _END_OF_FIELD = "\x01", "\x02"
 class ConfigRoutes:
     """Reads, publishes, deletes and listens to configurations for the current principal."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
-        self._registry = registry
+    def __init__(self, features: Features) -> None:
+        self._features = features
+        self._registry = features.registry
         self._listeners: set[asyncio.Event] = set()
         self._is_closing = False
 
@@ -91,10 +92,10 @@ class ConfigRoutes:
     async def _query(self, given: NacosParameters) -> dict[str, object]:
         config, principal = _config_of(given), PRINCIPAL.get()
         try:
-            return configs.query(self._registry, config, principal)
+            return configs.query(self._features, config, principal)
         except NoConfig:
             await self._registry.view(principal).barrier()
-            return configs.query(self._registry, config, principal)
+            return configs.query(self._features, config, principal)
 
     async def publish(self, given: NacosParameters) -> object:
         config, headers = _config_of(given), given.request.headers
@@ -112,11 +113,11 @@ class ConfigRoutes:
             group=config.group,
             data_id=config.data_id,
         )
-        await configs.publish(self._registry, request)
+        await configs.publish(self._features, request)
         return True
 
     async def remove(self, given: NacosParameters) -> object:
-        await configs.remove(self._registry, _config_of(given))
+        await configs.remove(self._features, _config_of(given))
         return True
 
     async def listen(self, given: NacosParameters) -> object:
@@ -188,7 +189,7 @@ class ConfigRoutes:
         head = page_fields(len(found), given.page_no, given.page_size)
         parts = [msgspec.json.encode(head)[:-1] + b',"pageItems":[']
         async for config, pair in cooperatively(page_of(found, given.page_no, given.page_size)):
-            self._registry.note_read(pair.key, PRINCIPAL.get())
+            self._features.keys.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
             parts.append(item if len(parts) == 1 else b"," + item)

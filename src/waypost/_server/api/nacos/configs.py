@@ -11,9 +11,9 @@ from urllib.parse import unquote
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.features.container import Features
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
 PREFIX: Final = "nacos/"
@@ -47,14 +47,12 @@ def md5_of(pair: Pair | None) -> str:
     return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
 
 
-def query(
-    registry: NodeRegistry, config: ConfigId, principal: Principal | None
-) -> dict[str, object]:
+def query(features: Features, config: ConfigId, principal: Principal | None) -> dict[str, object]:
     """Read a configuration and return the fields of a ``ConfigQueryResponse``."""
-    pair = registry.view(principal).catalog.keys.find(key_of(config))
+    pair = features.registry.view(principal).catalog.keys.find(key_of(config))
     if pair is None:
         raise NoConfig("config data not exist")
-    registry.note_read(pair.key, principal)
+    features.keys.note_read(pair.key, principal)
     return fields_of(pair)
 
 
@@ -70,7 +68,7 @@ def fields_of(pair: Pair) -> dict[str, object]:
     }
 
 
-async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None:
+async def publish(features: Features, request: ConfigPublishRequest) -> None:
     key, additions = key_of(request), request.addition_map or {}
     require(PutKey(key, b""))
     for field in _NOT_SERVED:
@@ -81,7 +79,7 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
             )
     revision, is_expected = -1, True
     if request.cas_md5:
-        reads = registry.view(PRINCIPAL.get())
+        reads = features.registry.view(PRINCIPAL.get())
         await reads.barrier()
         pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision
@@ -90,15 +88,15 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
         form = additions.get("type") or ""
         flags = _FORMATS.index(form) if form in _FORMATS else 0
         put = PutKey(key, request.content.encode(), flags, revision)
-        _, is_expected = await registry.keys.put(put)
+        _, is_expected = await features.keys.put(put)
     if not is_expected:
         raise Rejected(
             "The configuration has changed and no longer matches casMd5. Read it and publish again."
         )
 
 
-async def remove(registry: NodeRegistry, config: ConfigId) -> None:
-    await registry.keys.drop(DropKey(key_of(config)))
+async def remove(features: Features, config: ConfigId) -> None:
+    await features.keys.drop(DropKey(key_of(config)))
 
 
 def _content(pair: Pair) -> str:

@@ -31,13 +31,14 @@ from waypost._server.api.nacos.subscriptions import (
 )
 from waypost._server.api.nacos.write_queue import WriteQueue
 from waypost._server.catalog.permissions import session_of
+from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry, write_for
+from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import (
@@ -99,11 +100,12 @@ _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 class ConnectedClients:
     """The Nacos gRPC connections of one node, and the state that they share."""
 
-    def __init__(self, node: Node, registry: NodeRegistry) -> None:
+    def __init__(self, node: Node, features: Features) -> None:
         self.node = node
-        self.registry = registry
+        self.features = features
+        self.registry = registry = features.registry
         self.view = CatalogView(registry.unfiltered, node.wall_ms)
-        self.registrations = Registrations(node, registry)
+        self.registrations = Registrations(node, features)
         self.stages = Stages()
         self.pusher = Pusher(node.clock)
         self.open: set[ConnectedClient] = set()
@@ -111,7 +113,7 @@ class ConnectedClients:
         self._is_ticking = self._is_closed = False
         node.on_new_access.append(self._reauthorize)
         node.files.refused[NACOS] = 0
-        registry.count_also(self._metrics)
+        registry.metrics.add(self._metrics)
 
     async def close(self) -> None:
         """Close all connections, reject new ones, and cancel the background tasks."""
@@ -322,7 +324,7 @@ class ConnectedClient(GrpcConnection):
             if not hosts.is_costly:
                 return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
-            return success(kind, **configs.query(self._clients.registry, request, principal))
+            return success(kind, **configs.query(self._clients.features, request, principal))
         # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
         # counting a call when the client cancels it, even if the server is still processing the
         # call.
@@ -408,9 +410,9 @@ class ConnectedClient(GrpcConnection):
             case payloads.ConfigBatchListenRequest():
                 return {"changedConfigs": await self._listen(request, principal)}
             case payloads.ConfigPublishRequest():
-                await configs.publish(clients.registry, request)
+                await configs.publish(clients.features, request)
             case payloads.ConfigRemoveRequest():
-                await configs.remove(clients.registry, request)
+                await configs.remove(clients.features, request)
             case _:
                 raise payloads.NotServed("This message must be sent on the bidirectional stream.")
         return {}

@@ -18,6 +18,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, key_of
+from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
     WHY_DISABLED,
@@ -32,7 +33,6 @@ from waypost._server.interop.nacos.instances import (
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.auth.principals import require
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import batches, cooperatively
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
@@ -67,9 +67,10 @@ def _owner_in(service: ServiceEntry | None) -> NacosName | None:
 class Registrations:
     """Writes Nacos hosts to the registry on behalf of the current task's principal."""
 
-    def __init__(self, node: Node, registry: NodeRegistry) -> None:
+    def __init__(self, node: Node, features: Features) -> None:
         self._node = node
-        self._registry = registry
+        self._registry = features.registry
+        self._checks = features.checks
 
     def find(self, name: NacosName, host: Host) -> Record | None:
         instance_id, by_name = id_of(name, host), self._node.catalog.services.by_name
@@ -343,7 +344,7 @@ class Registrations:
             # Ignore the health that the client reported. A TCP check determines the health of a
             # persistent host.
             host = replace(host, healthy=True)
-            ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
+            ttl_ms, checks = 0, self._checks.checks_from(sender, [_check_of(name, host)])
         instance, (health, why) = instance_of(name, host, service), health_of(host)
         await registry.register(
             instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks

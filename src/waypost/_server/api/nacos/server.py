@@ -8,9 +8,9 @@ from typing import Final
 
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.nacos.connected_client import NACOS, ConnectedClient, ConnectedClients
+from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import (
     BACKLOG,
     HandshakeQueue,
@@ -27,9 +27,9 @@ log = logging.getLogger("waypost.api.nacos")
 class NacosServer:
     """The Nacos gRPC listeners of one node."""
 
-    def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
+    def __init__(self, node: Node, features: Features, host: str) -> None:
         self._node = node
-        self.clients = ConnectedClients(node, registry)
+        self.clients = ConnectedClients(node, features)
         self._host = host
         self._listeners: list[asyncio.Server | TlsListener] = []
 

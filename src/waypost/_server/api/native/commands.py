@@ -23,7 +23,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, validate_checks
 from waypost._server.api.native.session import ConnectionSession
-from waypost._server.features.checks.checks import validate_check_command
+from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.overrides import validate_override
 from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node

@@ -19,10 +19,10 @@ from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
 from waypost.errors import (
@@ -62,7 +62,7 @@ class NativeConnection(FramedConnection):
     def __init__(
         self,
         node: Node,
-        registry: NodeRegistry,
+        features: Features,
         agent_apis: AgentApis,
         *,
         on_open: Callable[["NativeConnection"], None],
@@ -78,7 +78,7 @@ class NativeConnection(FramedConnection):
         self._opened_ns = self.last_contact_ns
         self._is_leaving = False
         self.is_going_away = False
-        self.handler = RequestHandler(self, node, registry, agent_apis)
+        self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks
 

@@ -36,12 +36,12 @@ from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog.permissions import may_request
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
+from waypost._server.features.container import Features
 from waypost._server.features.traffic.reports import validate_report
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import pause
@@ -112,6 +112,7 @@ class RequestHandler:
         "_audit_chunks",
         "_backup",
         "_connection",
+        "_features",
         "_node",
         "_principal",
         "_reads",
@@ -128,13 +129,14 @@ class RequestHandler:
         self,
         connection: FramedConnection,
         node: Node,
-        registry: NodeRegistry,
+        features: Features,
         agent_apis: AgentApis,
     ) -> None:
         self._connection = connection
         self._agent_apis = agent_apis
         self._node = node
-        self._registry = registry
+        self._features = features
+        self._registry = registry = features.registry
         self._reads: ReadView
         """A view of the local site's data, filtered by the client's permissions.
 
@@ -144,7 +146,7 @@ class RequestHandler:
         """The data of all sites, filtered by the client's permissions."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.session = ConnectionSession(connection, node, registry, self)
-        self._watches = NativeWatches(connection, self.session, node)
+        self._watches = NativeWatches(connection, self.session, node, features)
         self._backup = Backup(registry)
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
@@ -261,7 +263,7 @@ class RequestHandler:
         self._connection.fault(request_id, error)
 
     def _checks_from(self, checks: tuple[Check, ...]) -> tuple[Check, ...]:
-        return self._registry.checks_from(self._client_address, checks, self._principal)
+        return self._features.checks.checks_from(self._client_address, checks, self._principal)
 
     # Other requests
 
@@ -303,12 +305,12 @@ class RequestHandler:
             case wire.CHOICE:
                 self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
-                request, registry = _bounded(wire.decode_inspect(body)), self._registry
+                request, features = _bounded(wire.decode_inspect(body)), self._features
                 self._respond_later(
-                    frame_id, wire.PIECE, lambda: inspect(request, registry, self._reads)
+                    frame_id, wire.PIECE, lambda: inspect(request, features, self._reads)
                 )
             case wire.ROLLOUT:
-                rollout, rollouts = _bounded(wire.decode_rollout(body)), self._registry.rollouts
+                rollout, rollouts = _bounded(wire.decode_rollout(body)), self._features.rollouts
                 self._respond_later(frame_id, wire.PIECE, lambda: rollouts.handle(rollout))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
@@ -334,7 +336,7 @@ class RequestHandler:
             case wire.ACCESS:
                 access = _bounded(wire.decode_access_request(body))
                 self._respond_later(
-                    frame_id, wire.ALLOWED, lambda: self._registry.identities.handle(access)
+                    frame_id, wire.ALLOWED, lambda: self._features.identities.handle(access)
                 )
             case wire.AUDIT | wire.SIGHTINGS:
                 ago_ms = wire.decode_number(body)
@@ -357,7 +359,7 @@ class RequestHandler:
 
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind == wire.AGENT_REPORT:
-            report, agents = _bounded(wire.decode_agent_report(body)), self._registry.agents
+            report, agents = _bounded(wire.decode_agent_report(body)), self._features.agents
             self._require(kind, RUN_AGENT, report.name)
             self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
         else:
@@ -367,7 +369,7 @@ class RequestHandler:
             self._respond_later(frame_id, wire.PIECE, answer, len(body))
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
-        service, rounds = validate_service(load.service), self._node.load_rounds
+        service, rounds = validate_service(load.service), self._features.load_rounds
         self._require(wire.LOAD, "report the load of", service)
         if load.id in (self._reads.catalog.service(service) or ()):
             rounds.report(replace(load, service=service))
@@ -379,7 +381,7 @@ class RequestHandler:
                 f"The report has {len(body)} bytes. Send at most {REPORT_BYTES_MAX} per frame.",
                 field="services",
             )
-        report, principal, traffic = decode_report(body), self._principal, self._node.traffic
+        report, principal, traffic = decode_report(body), self._principal, self._features.traffic
         validate_report(report)
         services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
         if principal is not None and principal.is_limited:
@@ -441,7 +443,7 @@ class RequestHandler:
             self._reads.site_names,
             self._node.age_ms if self._node.is_cut_off else 0,
             self._node.settings.public_host if is_loopback(self._client_address) else "",
-            self._node.traffic.interval_ms if hello.traffic else 0,
+            self._features.traffic.interval_ms if hello.traffic else 0,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
@@ -449,7 +451,7 @@ class RequestHandler:
         """Exchange a JWT for a token, and keep the connection open until that token expires."""
 
         async def respond() -> wire.LoginToken:
-            issued = await self._registry.workload_logins.log_in(text, self._connection.client_info)
+            issued = await self._features.workload_logins.log_in(text, self._connection.client_info)
             principal = self._principal
             if principal is not None and principal.identity.name == issued.identity:
                 principal.sha256 = sha256_of(issued.token)
@@ -512,7 +514,7 @@ class RequestHandler:
         milliseconds. If it is negative, continue the current read.
         """
         if ago_ms >= 0:
-            audit = self._registry.identities.audit
+            audit = self._features.identities.audit
             self._audit_chunks = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
         return await asyncio.to_thread(next, self._audit_chunks, b"")
 
@@ -582,13 +584,14 @@ class RequestHandler:
         self._respond_later(frame_id, wire.RESOLVED, respond)
 
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:
-        registry, client_address = self._registry, self._client_address
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
+        instance = self._reads.record(service, verify.id).instance
+        test = self._features.reachability.test
         self._respond_later(
             frame_id,
             wire.VERIFIED,
-            lambda: registry.verify(service, verify.id, client_address),
+            partial(test, instance.host, instance.port, self._client_address),
         )
 
     @property

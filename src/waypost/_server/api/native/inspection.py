@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.health_checks import SEVERITIES, CheckState
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Rejected
@@ -22,10 +22,10 @@ The limit bounds the memory for one request, and fits the mapping of 10,000 Dubb
 """
 
 
-async def inspect(request: wire.Inspect, registry: NodeRegistry, reads: ReadView) -> bytes:
+async def inspect(request: wire.Inspect, features: Features, reads: ReadView) -> bytes:
     """Return the JSON document that an INSPECT request selects."""
     request = replace(request, service=request.service and validate_service(request.service))
-    diagnostics = registry.diagnostics
+    diagnostics = features.diagnostics
     match request.what:
         case "history":
             return encode_history(await diagnostics.history(request))
@@ -36,20 +36,22 @@ async def inspect(request: wire.Inspect, registry: NodeRegistry, reads: ReadView
         case "services":
             return msgspec.json.encode(await reads.at_site(request.site).list_from())
         case "keys":
-            return msgspec.json.encode(await _texts_under(request.prefix, registry, reads))
+            return msgspec.json.encode(await _texts_under(request.prefix, features, reads))
         case "overrides":
-            return msgspec.json.encode(await registry.overrides.listed(request.service))
+            return msgspec.json.encode(await features.overrides.listed(request.service))
         case "splits":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
-            return msgspec.json.encode(await registry.routing.listed(request.service))
+            return msgspec.json.encode(await features.routing.listed(request.service))
         case "traffic":
             service = validate_service(request.service)
             return msgspec.json.encode(await diagnostics.service_traffic(service))
         case "overview":
-            return msgspec.json.encode(await diagnostics.overview(registry.status(), request.limit))
+            return msgspec.json.encode(
+                await diagnostics.overview(features.registry.status(), request.limit)
+            )
 
 
-async def _texts_under(prefix: str, registry: NodeRegistry, reads: ReadView) -> dict[str, str]:
+async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:
     """Return the readable keys under a prefix, with their values decoded as text."""
     texts, size = dict[str, str](), 0
     async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix)):
@@ -61,7 +63,7 @@ async def _texts_under(prefix: str, registry: NodeRegistry, reads: ReadView) -> 
                     "them through the Consul API."
                 )
             texts[pair.key] = pair.value.decode(errors="replace")
-    registry.note_read(prefix, PRINCIPAL.get())
+    features.keys.note_read(prefix, PRINCIPAL.get())
     return texts
 
 

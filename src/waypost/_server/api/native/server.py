@@ -16,8 +16,8 @@ from typing import Final
 
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.connection import NativeConnection
+from waypost._server.features.container import Features
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.port import NativePort
@@ -69,9 +69,9 @@ to another node, so shutdown continues without them.
 class NativeServer:
     """The native API server of one node."""
 
-    def __init__(self, node: Node, registry: NodeRegistry, host: str, port: int) -> None:
+    def __init__(self, node: Node, features: Features, host: str, port: int) -> None:
         self._node = node
-        self._registry = registry
+        self._features = features
         self._host = host
         self._port = port
         self._connections: set[NativeConnection] = set()
@@ -114,7 +114,7 @@ class NativeServer:
 
     def _enter(self) -> NativeConnection:
         return NativeConnection(
-            self._node, self._registry, self.agent_apis, on_open=self._entered, on_close=self._left
+            self._node, self._features, self.agent_apis, on_open=self._entered, on_close=self._left
         )
 
     def move_clients(self) -> None:

@@ -14,6 +14,7 @@ from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.consumers import Consumer
@@ -160,6 +161,7 @@ class NativeWatches:
 
     __slots__ = (
         "_connection",
+        "_features",
         "_is_catching_up",
         "_node",
         "_open",
@@ -170,8 +172,13 @@ class NativeWatches:
     )
 
     def __init__(
-        self, connection: FramedConnection, session: ConnectionSession, node: Node
+        self,
+        connection: FramedConnection,
+        session: ConnectionSession,
+        node: Node,
+        features: Features,
     ) -> None:
+        self._features = features
         self._connection = connection
         self._session = session
         self._node = node
@@ -251,7 +258,7 @@ class NativeWatches:
         if watch.weights and (
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):
-            self._node.load_rounds.listen(service, native.send_weights)
+            self._features.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:128])
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
@@ -268,7 +275,7 @@ class NativeWatches:
         startup = self._node.startup
         is_from_before = watch.since_age_ms * 1_000_000 > self._opened_ns - startup.started_ns
         if is_from_before and watch.since > startup.revision:
-            self._node.note_seen_by_client(watch.since)
+            self._features.registry.rollback.note_client_revision(watch.since)
             return 0
         return watch.since
 
@@ -292,7 +299,7 @@ class NativeWatches:
             native.reads.end_watch(native.watcher)
             if native.consumer is not None:
                 self._node.observers.consumers.remove(native.watcher.service, native.consumer)
-            self._node.load_rounds.forget(native.watcher.service, native.send_weights)
+            self._features.load_rounds.forget(native.watcher.service, native.send_weights)
             self._connection.client_info.release_watch(self._usage, native.size)
             del native.watcher  # The two refer to each other, which would delay freeing them.
 

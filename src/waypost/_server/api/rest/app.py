@@ -27,7 +27,7 @@ from waypost._server.api.rest.errors import error_response
 from waypost._server.api.rest.handlers import etag, has_current, service_response
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVICES_PATH
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.features.container import Features
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import is_large
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
@@ -61,12 +61,12 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 class RestApi(HttpApi[Operation]):
     """The REST API of one node."""
 
-    def __init__(self, registry: NodeRegistry, reads: ReadView) -> None:
+    def __init__(self, features: Features, reads: ReadView) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
         router = Router([*with_heads(others), *streams], {"service": _SERVICE})
         super().__init__(router, reads)
-        self.state = RestState(registry, _OPENAPI)
+        self.state = RestState(features, _OPENAPI)
         self._has_sites = bool(self.reads.site_names)
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
@@ -163,7 +163,7 @@ class RestApi(HttpApi[Operation]):
         if route is None or route.handler not in CONSOLE_HANDLERS:
             return []
         return await login.token_hashes_of(
-            self.state.registry.logins, request, is_login=route.handler is login.log_in
+            self.state.features.logins, request, is_login=route.handler is login.log_in
         )
 
     async def public_response(
@@ -181,7 +181,7 @@ class RestApi(HttpApi[Operation]):
         if route.handler is login.log_in:
             return error_response(login.failed(request, error))
         if route.handler is login.get_session:
-            return login.session_response(self.state.registry, request, None)
+            return login.session_response(self.state.features, request, None)
         return None
 
     async def call(

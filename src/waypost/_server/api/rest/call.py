@@ -12,7 +12,7 @@ from waypost._server.api.rest.bodies import Registration
 from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.features.checks.reachability import BackgroundTests
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.features.container import Features
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Instance, validate_instance_id, validate_service
@@ -21,13 +21,13 @@ from waypost.model import Instance, validate_instance_id, validate_service
 class RestState:
     """The state that all REST requests of one node share, regardless of their principal."""
 
-    def __init__(self, registry: NodeRegistry, openapi: bytes) -> None:
-        self.registry = registry
+    def __init__(self, features: Features, openapi: bytes) -> None:
+        self.features = features
         self.openapi = openapi
         """The encoded OpenAPI document."""
         self.metrics = HttpMetrics()
         self.streams = EventStreams()
-        self.address_tests = BackgroundTests(registry.reachability)
+        self.address_tests = BackgroundTests(features.reachability)
         self.responses = SharedResponses()
         """The encoded instances of large services."""
 
@@ -40,6 +40,7 @@ class Call:
 
     __slots__ = (
         "check",
+        "features",
         "file",
         "id",
         "name",
@@ -60,7 +61,8 @@ class Call:
         query: Parameters,
     ) -> None:
         self.state = state
-        self.registry = state.registry
+        self.features = state.features
+        self.registry = state.features.registry
         self.reads = reads
         self.request = request
         self.query = query
@@ -82,7 +84,7 @@ class Call:
     def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
         """Return the checks to store for a registration, or None to keep the existing checks."""
         checks = with_protocol_checks(instance, body.own_checks())
-        return None if checks is None else self.registry.checks_from(self.sender, checks)
+        return None if checks is None else self.features.checks.checks_from(self.sender, checks)
 
 
 Handler = Callable[Concatenate[Call, ...], Awaitable[Response]]

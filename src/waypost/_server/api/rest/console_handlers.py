@@ -180,12 +180,12 @@ async def console_file(call: Call) -> Response:
 
 
 async def overview(call: Call) -> Response:
-    query, registry = conditions_of(call, "any"), call.registry
+    query = conditions_of(call, "any")
     limit, name = call.query.number("limit", 50), call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
     return status_response(
-        await registry.diagnostics.overview(
-            registry.status(),
+        await call.features.diagnostics.overview(
+            call.registry.status(),
             limit,
             name,
             None if query == Query("any") else query,
@@ -205,12 +205,12 @@ async def history(call: Call) -> Response:
         query.number("before"),
         query.number("limit", 20),
     )
-    return json_response(await call.registry.diagnostics.history(request))
+    return json_response(await call.features.diagnostics.history(request))
 
 
 async def service_at(call: Call) -> Response:
     at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
-    past = await call.registry.diagnostics.service_at(call.service, at_ms)
+    past = await call.features.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
     failures: list[Failure] = []
@@ -225,7 +225,7 @@ async def service_at(call: Call) -> Response:
 
 
 async def releases(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.releases(call.service))
+    return json_response(await call.features.diagnostics.releases(call.service))
 
 
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:
@@ -239,27 +239,27 @@ def _limit(call: Call) -> int:
 
 async def cluster(call: Call) -> Response:
     offset = call.query.number("offset")
-    return status_response(await call.registry.diagnostics.cluster(offset, _limit(call)))
+    return status_response(await call.features.diagnostics.cluster(offset, _limit(call)))
 
 
 async def consensus(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.consensus())
+    return json_response(await call.features.diagnostics.consensus())
 
 
 async def graph(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.graph())
+    return json_response(await call.features.diagnostics.graph())
 
 
 async def traffic(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.traffic())
+    return json_response(await call.features.diagnostics.traffic())
 
 
 async def service_traffic(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.service_traffic(call.service))
+    return json_response(await call.features.diagnostics.service_traffic(call.service))
 
 
 async def calls(call: Call) -> Response:
-    return json_response(await call.registry.diagnostics.calls(call.service))
+    return json_response(await call.features.diagnostics.calls(call.service))
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
@@ -275,19 +275,19 @@ async def end_maintenance(call: Call) -> Response:
 
 
 async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -> Response:
-    revision = await call.registry.overrides.change(call.service, call.id, values, reset)
+    revision = await call.features.overrides.change(call.service, call.id, values, reset)
     return json_response(Done(revision))
 
 
 async def list_overrides(call: Call) -> Response:
     service = call.query.one("service")
     return json_response(
-        await call.registry.overrides.listed(service and validate_service(service))
+        await call.features.overrides.listed(service and validate_service(service))
     )
 
 
 async def get_override(call: Call) -> Response:
-    values = call.registry.overrides.values_of(call.service, call.id)
+    values = call.features.overrides.values_of(call.service, call.id)
     return json_response(OverrideBody(values.weight, values.enabled, values.meta, values.why))
 
 
@@ -302,7 +302,7 @@ async def drop_override(call: Call) -> Response:
 
 async def list_keys(call: Call) -> Response:
     catalog, prefix = call.reads.catalog, call.query.one("prefix")
-    call.registry.note_read(prefix)
+    call.features.keys.note_read(prefix)
     after, limit, views = call.query.one("after"), _limit(call), list[KeyView]()
     async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
         for pair in (each for each in chunk if each.key > after):
@@ -315,7 +315,7 @@ async def list_keys(call: Call) -> Response:
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
-    keys = call.registry.keys
+    keys = call.features.keys
     if body.value is None:
         revision, is_done = await keys.drop(DropKey(body.key, cas=body.revision))
     else:
@@ -332,7 +332,7 @@ async def change_key(call: Call, body: KeyBody) -> Response:
 
 
 async def identities(call: Call) -> Response:
-    state = await call.registry.identities.handle(AccessRequest("list"))
+    state = await call.features.identities.handle(AccessRequest("list"))
     return json_response(
         IdentitiesResponse(
             [
@@ -361,7 +361,7 @@ async def audit(call: Call) -> Response:
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
     lines = (
-        line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
+        line for chunk in call.features.identities.audit(86_400_000) for line in chunk.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, offset + limit)
     views = map(audit_line_view, islice(reversed(last), offset, None))

@@ -334,7 +334,7 @@ async def readyz(call: Call) -> Response:
 
     A node is ready if it has a leader and a working disk and has caught up with the log.
     """
-    is_ready, why = call.registry.is_ready()
+    is_ready, why = call.registry.node.is_ready()
     if not is_ready:
         raise NotReady(with_cause("The node is not ready", why))
     return json_response(Ready())
@@ -343,8 +343,8 @@ async def readyz(call: Call) -> Response:
 async def metrics(call: Call) -> Response:
     """Return the node's metrics in the Prometheus text format."""
     own = (*call.state.metrics.metrics(), metric("waypost_http_streams", call.state.streams.open))
-    of_services = await call.registry.service_metrics()
-    text = await exposition([*call.registry.metrics(), *of_services, *own])
+    of_services = await call.features.diagnostics.service_metrics()
+    text = await exposition([*call.registry.metrics.collect(), *of_services, *own])
     return BufferedResponse.of(text, 200, CONTENT_TYPE.encode())
 
 
@@ -382,24 +382,24 @@ def status_response(value: msgspec.Struct) -> Response:
 async def put_check(call: Call, body: CheckBody) -> Response:
     """Add or replace a health check on an instance. The operation is idempotent."""
     _validate_incarnation(call)
-    (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
+    (check,) = call.features.checks.checks_from(call.sender, (body.check(call.check),))
     known = call.reads.catalog.checks.own((call.service, call.id))
     status = "" if any(state.check.id == check.id for state in known) else body.status
     return json_response(
-        Done(await call.registry.put_check(call.service, call.id, check, status=status))
+        Done(await call.features.checks.put(call.service, call.id, check, status=status))
     )
 
 
 async def drop_check(call: Call) -> Response:
     """Remove a health check."""
     _validate_incarnation(call)
-    return json_response(Done(await call.registry.drop_check(call.service, call.id, call.check)))
+    return json_response(Done(await call.features.checks.drop(call.service, call.id, call.check)))
 
 
 async def report_check(call: Call, body: CheckReport) -> Response:
     """Record a reported result for a health check."""
     _validate_incarnation(call)
-    revision = await call.registry.report_check(
+    revision = await call.features.checks.report(
         call.service, call.id, call.check, body.status, body.output
     )
     return json_response(Done(revision))

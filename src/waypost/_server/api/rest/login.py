@@ -21,9 +21,9 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header
 from waypost._server.api.rest.bodies import Done, decode
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import error_response
-from waypost._server.features.access.logins import SESSION_S, Login, Logins
+from waypost._server.features.access.console_logins import SESSION_S, Login, Logins
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, UNKNOWN_TOKEN, Principal
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Rejected, Unauthenticated, WaypostError
 
 _LOGIN_CHARS_MAX: Final = 4_096
@@ -72,23 +72,23 @@ async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -
 
 
 async def get_session(call: Call) -> Response:
-    return session_response(call.registry, call.request, PRINCIPAL.get())
+    return session_response(call.features, call.request, PRINCIPAL.get())
 
 
 async def log_in(call: Call, body: LoginBody) -> Response:
-    registry, request, principal = call.registry, call.request, PRINCIPAL.get()
-    if refusal := _login_refusal(registry, request):
+    features, request, principal = call.features, call.request, PRINCIPAL.get()
+    if refusal := _login_refusal(features, request):
         raise failed(request, Rejected(refusal))
     if principal is None or principal.sha256 != _hash_of(body):
         raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
-    text = registry.logins.begin(principal.identity.name, principal.sha256)
+    text = features.logins.begin(principal.identity.name, principal.sha256)
     request.client.info.note("console-log-in", request.client.address)
-    view = _view(registry, request, principal, registry.logins.find(text))
-    return _response(view, _set_cookie(registry.logins, text))
+    view = _view(features, request, principal, features.logins.find(text))
+    return _response(view, _set_cookie(features.logins, text))
 
 
 async def log_out(call: Call) -> Response:
-    logins = call.registry.logins
+    logins = call.features.logins
     login = logins.find(_cookie_of(logins, call.request))
     try:
         revision = call.reads.revision if login is None else await logins.end(login)
@@ -108,33 +108,33 @@ def failed(request: Request, error: WaypostError) -> WaypostError:
 
 
 def session_response(
-    registry: NodeRegistry, request: Request, principal: Principal | None
+    features: Features, request: Request, principal: Principal | None
 ) -> BufferedResponse:
     """Describe the client's identity. The response leaves the cookie alone, even if it has ended.
 
     A response that removed the cookie could overtake a login in another tab.
     """
-    login = registry.logins.find(_cookie_of(registry.logins, request))
-    return _response(_view(registry, request, principal, login))
+    login = features.logins.find(_cookie_of(features.logins, request))
+    return _response(_view(features, request, principal, login))
 
 
 def _view(
-    registry: NodeRegistry, request: Request, principal: Principal | None, login: Login | None
+    features: Features, request: Request, principal: Principal | None, login: Login | None
 ) -> SessionView:
-    mode = registry.logins.mode
+    mode = features.logins.mode
     identity = principal.identity if principal is not None and principal.is_limited else None
     return SessionView(
         "" if identity is None else identity.name,
         None if identity is None else msgspec.structs.asdict(identity.grants),
         mode,
         0 if login is None or identity is None else login.ends_ms,
-        _login_refusal(registry, request),
-        registry.logins.https_port if request.client.scheme == "http" else 0,
+        _login_refusal(features, request),
+        features.logins.https_port if request.client.scheme == "http" else 0,
     )
 
 
-def _login_refusal(registry: NodeRegistry, request: Request) -> str:
-    if registry.logins.mode == "open":
+def _login_refusal(features: Features, request: Request) -> str:
+    if features.logins.mode == "open":
         return "This registry is not secured, so it has no login. Run 'waypost secure' first."
     if request.client.is_exposed or _is_from_plain_page(request):
         return (
@@ -147,7 +147,7 @@ def _login_refusal(registry: NodeRegistry, request: Request) -> str:
             "Only the console on a node's own port can log in. For 'waypost ui', set $WAYPOST to "
             "a connection string with a valid token, and run it again."
         )
-    if not registry.logins.are_supported:
+    if not features.logins.are_supported:
         return (
             "Logging in requires cluster version 3. Run 'waypost cluster upgrade', or open the "
             "console with 'waypost ui'."

@@ -8,7 +8,7 @@ from waypost._protocol.rollouts import HOLD_MS_DEFAULT, STEPS_DEFAULT, RolloutRe
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response
-from waypost._server.features.traffic.rollouts import HOLD_MS_MAX
+from waypost._server.features.traffic.rollouts.operations import HOLD_MS_MAX
 
 
 class RolloutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,4 +43,4 @@ async def control_rollout(call: Call, body: ActionBody) -> Response:
 
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:
-    return json_response(await call.registry.rollouts.handle(request))
+    return json_response(await call.features.rollouts.handle(request))

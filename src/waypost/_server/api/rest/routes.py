@@ -39,7 +39,7 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
 from waypost._server.catalog.instances import ASSIGNED_MAX
-from waypost._server.features.diagnostics.overview import (
+from waypost._server.features.diagnostics.operations import (
     ClusterReport,
     ConsensusReport,
     Graph,

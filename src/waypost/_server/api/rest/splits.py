@@ -19,19 +19,19 @@ class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def list_splits(call: Call) -> Response:
-    return json_response(await call.registry.routing.listed())
+    return json_response(await call.features.routing.listed())
 
 
 async def get_split(call: Call) -> Response:
-    return json_response(split_of(call.service, call.registry.routing.get(call.service)))
+    return json_response(split_of(call.service, call.features.routing.get(call.service)))
 
 
 async def put_split(call: Call, body: SplitBody) -> Response:
-    revision = await call.registry.routing.set_split(
+    revision = await call.features.routing.set_split(
         call.service, body.shares, allows_pinning=body.allows_pinning
     )
     return json_response(Done(revision))
 
 
 async def remove_split(call: Call) -> Response:
-    return json_response(Done(await call.registry.routing.clear(call.service)))
+    return json_response(Done(await call.features.routing.clear(call.service)))

@@ -97,7 +97,7 @@ class XdsServer:
         self._front: TlsFront | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
-        registry.count_also(self.streams.metrics)
+        registry.metrics.add(self.streams.metrics)
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port.

@@ -31,10 +31,9 @@ from waypost._protocol.identities import (
 from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
 from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.features.checks.checks import Write
 from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
-from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerSecurity
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Denied, Invalid, Rejected
@@ -49,9 +48,9 @@ One hour is long enough to set up a machine, and short enough to limit the risk 
 class IdentityOperations:
     """The identity and security operations that a node exposes to its APIs."""
 
-    def __init__(self, node: Node, write: Write, issuers: TrustedIssuers) -> None:
-        self._node = node
-        self._write = write
+    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
+        self._registry = registry
+        self._node = registry.node
         self._issuers = issuers
 
     async def handle(self, request: AccessRequest) -> AccessState:
@@ -193,7 +192,7 @@ class IdentityOperations:
         return self._node.peers.security
 
     async def _commit(self, *commands: Command) -> int:
-        done = await self._write(list(commands))
+        done = await self._registry.write(list(commands))
         return max(map(unwrap, done.outcomes))
 
     def _require_admin(self, *, or_viewer: bool) -> None:

@@ -12,8 +12,7 @@ import logging
 from typing import Final
 
 from waypost._protocol.commands import SetAccess
-from waypost._server.features.checks.checks import Write
-from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Unavailable
 
 log = logging.getLogger("waypost.server")
@@ -26,7 +25,7 @@ _OPEN: Final = (
 )
 
 
-async def wait_until_secured(node: Node, write: Write, *, may_be_open: bool) -> None:
+async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> None:
     """Wait until the registry requires authentication.
 
     The node that created a secured registry waits regardless of its options. If ``may_be_open`` is
@@ -35,6 +34,7 @@ async def wait_until_secured(node: Node, write: Write, *, may_be_open: bool) -> 
     Raises:
         Invalid: The registry already exists and does not require authentication.
     """
+    node = registry.node
 
     def is_acceptable() -> bool:
         return node.catalog.mode != "open" or (may_be_open and node.catalog.trust.is_reopened)
@@ -47,7 +47,7 @@ async def wait_until_secured(node: Node, write: Write, *, may_be_open: bool) -> 
             return
         try:
             if node.startup.bootstraps_secured and not identities.revision:
-                await write([SetAccess(True, is_first=True)])
+                await registry.write([SetAccess(True, is_first=True)])
             else:
                 await node.barrier()
                 if not is_acceptable():

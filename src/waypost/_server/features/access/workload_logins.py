@@ -26,10 +26,9 @@ from waypost._protocol.trust_rules import (
 from waypost._protocol.wire import LoginToken
 from waypost._server.catalog.identities import identity_shortage, login_shortage, token_shortage
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.features.checks.checks import Write
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
-from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
@@ -52,12 +51,11 @@ def _span_ms(rule: TrustRule) -> int:
 class WorkloadLogins:
     """The logins with a JWT that a node accepts."""
 
-    def __init__(self, node: Node, write: Write, write_as_node: Write) -> None:
-        self._node = node
-        self._write = write
-        self._write_as_node = write_as_node
-        self.issuers = TrustedIssuers(node)
-        node.problems.add(self._problems, is_private=True)
+    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self.issuers = issuers
+        self._node.problems.add(self._problems, is_private=True)
 
     async def log_in(self, text: str, client: ClientInfo, *, is_shared: bool = True) -> LoginToken:
         """Return a token with the grants of the first rule, by name, that accepts a JWT.
@@ -92,7 +90,7 @@ class WorkloadLogins:
             command = LogIn(
                 identity, subject, rule, grants, sha256_of(token), until_ms, client.address
             )
-            unwrap((await self._write_as_node([command])).outcomes[0])
+            unwrap((await self._registry.write_as_node([command])).outcomes[0])
         client.note("jwt-log-in", subject, by=identity)
         return LoginToken(token, node.left_ms(until_ms), identity)
 
@@ -106,7 +104,7 @@ class WorkloadLogins:
             shared, _ = self._shared_token(rule, name, principal.until_ms - _span_ms(rule))
             if sha256_of(shared) == principal.sha256:
                 raise Denied("Other replicas share this token. Use 'waypost revoke' to end it.")
-        done = await self._write([EndLogin(name, principal.sha256)])
+        done = await self._registry.write([EndLogin(name, principal.sha256)])
         unwrap(done.outcomes[0])
 
     def _problems(self) -> list[NodeProblem]:

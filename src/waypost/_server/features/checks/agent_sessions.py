@@ -24,9 +24,9 @@ from waypost._protocol.health_checks import (
     validate_node,
 )
 from waypost._protocol.versions import V3
-from waypost._server.features.checks.checks import CheckOperations, Write
+from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
-from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
@@ -60,12 +60,10 @@ class ForwardingAgent(msgspec.Struct, frozen=True):
 class AgentOperations:
     """The operations that a node performs for agents."""
 
-    def __init__(self, node: Node, checks: CheckOperations, write: Write, write_own: Write) -> None:
-        """``write`` commits as the current principal, and ``write_own`` as the registry."""
-        self._node = node
+    def __init__(self, registry: NodeRegistry, checks: CheckOperations) -> None:
+        self._registry = registry
+        self._node = registry.node
         self._checks = checks
-        self._write = write
-        self._write_own = write_own
 
     async def report(self, report: wire.AgentReport) -> wire.AgentState:
         """Store an agent's results, renew its session, and return the entries of its machine."""
@@ -87,9 +85,7 @@ class AgentOperations:
         if session is None or entry is None or entry.address != report.address:
             await self._open_session(report, entry or NodeEntry(report.name))
         else:
-            await self._checks.report_check(
-                "", "", ALIVE, "passing", _ALIVE_OUTPUT, node=report.name
-            )
+            await self._checks.report("", "", ALIVE, "passing", _ALIVE_OUTPUT, node=report.name)
         if is_alive:
             await self._store_results(report)
         entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
@@ -119,7 +115,7 @@ class AgentOperations:
             deregister_after_ms=REMOVE_AFTER_MS,
             registered_from=report.address,
         )
-        done = await self._write(
+        done = await self._registry.write(
             [
                 PutNode(msgspec.structs.replace(entry, address=report.address, revision=0)),
                 PutCheck("", "", report.name, check, "passing", _ALIVE_OUTPUT),
@@ -145,7 +141,7 @@ class AgentOperations:
             # Count the commands toward the identity's write rate.
             principal.usage.begin_write(len(commands), 0)
             principal.usage.end_write(len(commands), 0)
-        await self._write_own(commands)
+        await self._registry.write_as_node(commands)
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
         catalog, key = self._node.catalog, (result.service, result.id)

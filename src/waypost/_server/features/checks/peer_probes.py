@@ -18,6 +18,7 @@ from waypost._server.features.checks.assignment import is_remote
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.registry.node import Node
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.health_checks")
@@ -45,10 +46,11 @@ def member_after(member: NodeName, members: Sequence[NodeName]) -> NodeName:
 class PeerProbes:
     """Requests probes from other members, and runs the probes that they request."""
 
-    def __init__(self, node: Node, probes: Probes, files: int) -> None:
+    def __init__(self, node: Node, peers: PeerChannels, probes: Probes, files: int) -> None:
         """Set up the probes. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
+        self._channel = peers.channel(PROBE, self._serve)
         self._free = min(SERVED_MAX, files // 16)
 
     def can_request(self, check: Check) -> bool:
@@ -57,20 +59,19 @@ class PeerProbes:
 
     async def request(self, member: NodeName, key: CheckKey, check: Check) -> ProbeResult | None:
         """Return the result of a probe by another member, or None if the member cannot run it."""
-        peers = self._node.peers
-        if peers is None or not self.can_request(check):
+        if not self.can_request(check):
             return None
         within_s = check.probe_timeout_ms / 1000 + ROUND_TRIP_S
         try:
             result = _decode_result(
-                await peers.call(member, PROBE, _encode((key, check)), within_s)
+                await self._channel.call(member, _encode((key, check)), within_s)
             )
         except WaypostError as error:
             log.debug("Node %s did not probe check %s: %s", member, key, error)
             return None
         return None if result.is_busy or result.is_forbidden else result
 
-    async def serve(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _serve(self, body: bytes) -> bytes:
         """Handle another member's request for a probe."""
         (service, instance_id, node, check_id), check = _decode_request(body)
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)

@@ -55,6 +55,7 @@ from waypost._protocol.health_checks import (
     alias_target,
     is_agent_session,
 )
+from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.features.checks.alias import result_of_alias
 from waypost._server.features.checks.assignment import (
@@ -65,7 +66,7 @@ from waypost._server.features.checks.assignment import (
     owner_of,
     required_node,
 )
-from waypost._server.features.checks.peer_probes import PROBE, PeerProbes, member_after
+from waypost._server.features.checks.peer_probes import PeerProbes, member_after
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.roster import Roster, RosterEntry
@@ -77,10 +78,11 @@ from waypost._server.features.checks.schedule import (
     second_s,
 )
 from waypost._server.registry.node import Node
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.sessions.eviction_pause import OVERDUE_SHARE
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, WaypostError
-from waypost.model import ServiceName
+from waypost.model import Revision, ServiceName
 
 log = logging.getLogger("waypost.health_checks")
 
@@ -152,12 +154,19 @@ class CheckRunner:
     """Runs the health checks that are assigned to this node."""
 
     def __init__(
-        self, node: Node, probes: Probes, *, slots: tuple[int, int] = SLOTS, files: int = 1 << 20
+        self,
+        node: Node,
+        peers: PeerChannels,
+        probes: Probes,
+        *,
+        slots: tuple[int, int] = SLOTS,
+        files: int = 1 << 20,
     ) -> None:
         """Set up the runner. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
-        self._peer_probes = PeerProbes(node, probes, files)
+        self._peer_probes = PeerProbes(node, peers, probes, files)
+        self._renewals = peers.channel(RENEW_TTL, self._on_renewal)
         self._random = Random()  # This generator is only used for jitter.
         self._loop = asyncio.get_running_loop()
         self._roster = Roster()
@@ -175,7 +184,6 @@ class CheckRunner:
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None
-        self._unlisten: Callable[[], None] = lambda: None
         self._is_cut_off = False
         self._reconnected_s = 0.0
         """The event loop time at which this node last restarted or regained the quorum."""
@@ -189,13 +197,8 @@ class CheckRunner:
 
     def start(self) -> None:
         """Start running health checks. Without checks, the runner uses almost no CPU time."""
-        node = self._node
-        node.observers.check_events.local_checks = self
-        node.observers.check_events.listeners.append(self._changed)
-        self._unlisten = lambda: node.observers.check_events.listeners.remove(self._changed)
-        if node.peers is not None:
-            node.peers.serve(RENEW_TTL, self._on_renewal)
-            node.peers.serve(PROBE, self._peer_probes.serve)
+        self._node.observers.on_applied.append(self._applied)
+        self._node.observers.check_events.listeners.append(self._changed)
         self._scan(is_first=True)
         if self._roster.entries:
             # A restarted node does not know yet whether eviction is paused.
@@ -203,8 +206,11 @@ class CheckRunner:
         self._on_tick()
 
     async def stop(self) -> None:
-        self._unlisten()
-        self._node.observers.check_events.local_checks = None
+        """Cancel all timers and probes. This has no effect if the runner is not running."""
+        observers = self._node.observers
+        if self._applied in observers.on_applied:
+            observers.on_applied.remove(self._applied)
+            observers.check_events.listeners.remove(self._changed)
         for timer in (self._tick, self._scan_timer):
             if timer is not None:
                 timer.cancel()
@@ -218,8 +224,12 @@ class CheckRunner:
 
     # Check assignment
 
+    def _applied(self, index: Revision, applied: Applied) -> None:
+        self._reported(self._node.catalog.checks.reported_at(index))
+        self._update_aliases(applied.changed)
+
     def _changed(self, revision: int, services: Sequence[str]) -> None:  # noqa: ARG002
-        self.update_aliases(services)
+        self._update_aliases(services)
         if self._scan_timer is None:
             delay_s = max(SCAN_S_MIN, SCAN_SHARE * self._scan_duration_s)
             self._scan_timer = self._loop.call_later(delay_s, self._scan)
@@ -471,7 +481,7 @@ class CheckRunner:
             since_s = self._loop.time() - entry.began_s
             self._probe_in(entry, max(0.0, second_s(check) - since_s))
 
-    def update_aliases(self, services: Iterable[ServiceName]) -> None:
+    def _update_aliases(self, services: Iterable[ServiceName]) -> None:
         """Reevaluate the alias checks that target these services."""
         if not self._aliases:
             return
@@ -492,7 +502,7 @@ class CheckRunner:
 
     # TTL checks
 
-    def reported(self, keys: Mapping[CheckKey, bool]) -> None:
+    def _reported(self, keys: Mapping[CheckKey, bool]) -> None:
         """Handle checks that a log entry has just updated.
 
         ``keys`` maps each check to True if the check was registered again, or to False if only a
@@ -525,17 +535,15 @@ class CheckRunner:
         key = (state.service, state.id, state.node, state.check.id)
         if self._renew_own_ttl(key):
             return True
-        entry, peers = self._roster.entries.get(key), self._node.peers
-        if entry is None or peers is None:
+        entry = self._roster.entries.get(key)
+        if entry is None:
             return False
         try:
-            return bool(
-                await peers.call(owner_of(entry.seed, self._living), RENEW_TTL, _encode(key))
-            )
+            return bool(await self._renewals.call(owner_of(entry.seed, self._living), _encode(key)))
         except Unavailable:
             return False
 
-    async def _on_renewal(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _on_renewal(self, body: bytes) -> bytes:
         return b"\x01" if self._renew_own_ttl(_decode_key(body)) else b""
 
     def _renew_own_ttl(self, key: CheckKey) -> bool:

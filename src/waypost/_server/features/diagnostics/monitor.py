@@ -71,32 +71,12 @@ class Monitor:
         self._expired = RecentIncrease(lambda: node.leases_expired)
         self._changed = set(node.catalog.services.by_name)
         self._down: set[ServiceName] = set()
-        self._lost_until_ns = 0
         self._scan = self._scan_changed()
         node.observers.on_services_changed.append(self._changed.update)
         node.on_tick.append(self._continue_scan)
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
-        node.problems.add(self._check_rollback)
         node.problems.add(self._check_services, is_private=True)
-
-    def _check_rollback(self) -> Iterator[NodeProblem]:
-        """Report a client that has seen a revision which the cluster has not reached.
-
-        Clients are not trusted, so this is only a warning.
-        """
-        node, now_ns = self._node, self._node.clock()
-        revision, at_ns = node.reported_revision
-        if revision and at_ns < now_ns - (node.age_ms + 1) * 1_000_000:
-            node.reported_revision = (0, 0)
-            if revision > node.revision:
-                self._lost_until_ns = now_ns + WINDOW_NS
-        if now_ns < self._lost_until_ns and node.engine.status.engine == "etcd":
-            message = (
-                "A client has seen a later revision than etcd contains. If etcd's data was rolled "
-                "back, stop all nodes and follow the restore procedure in docs/how-to/etcd.md."
-            )
-            yield NodeProblem("EtcdFailing", "warning", message, "rollback")
 
     def _check_elections(self) -> Iterator[NodeProblem]:
         if (count := self._elections.update(self._node.clock())) > ELECTIONS_MAX:

@@ -16,7 +16,7 @@ from waypost._protocol.problems import KINDS
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.status import status_of
+from waypost._server.registry.operations.services import NodeRegistry
 
 SERVICES_MAX: Final = 500
 """The maximum number of services for which per-service metrics are exported.
@@ -25,9 +25,9 @@ The limit bounds label cardinality. If there are more services, the least health
 """
 
 
-def metrics_of(node: Node) -> list[Metric]:
+def metrics_of(registry: NodeRegistry) -> list[Metric]:
     """Return the node, consensus and process metrics."""
-    status = status_of(node, names_clients=False)
+    node, status = registry.node, registry.status()
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
     return [

@@ -5,6 +5,7 @@ Collecting reports does not require a leader, so it also works during an outage.
 
 import asyncio
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from statistics import median
 from time import monotonic
@@ -12,10 +13,12 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
-from waypost._server.registry.node import BackupSchedule, Node
+from waypost._server.registry.node import Node
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import WaypostError
 
 REPORT: Final = "report on itself"
@@ -63,85 +66,104 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     details: NodeDetails | None = None
 
 
-async def own_report(node: Node, topic: Topic, subject: str) -> NodeReport:
-    details = await _details(node) if (topic, subject) == ("state", DETAILS) else None
-    engine, status = node.engine, node.engine.member_status
-    report = NodeReport(
-        node.name,
-        engine.status.role,
-        node.unready_reason,
-        status.ballot.round,
-        status.durable,
-        status.commit,
-        monotonic() * 1000,
-        details=details,
-    )
-    match topic:
-        case "state":
-            report.missing = missing_services(node)
-        case "agreement":
-            report.events = [*engine.trace.events, *engine.trace.writes]
-        case "dependencies":
-            report.dependencies = node.observers.consumers.dependencies()
-        case "calls":
-            report.calls = node.observers.consumers.samples(subject)
-    return report
-
-
-async def _details(node: Node) -> NodeDetails:
-    total = free = None
-    if node.settings.data_dir:
-        with suppress(OSError):  # This includes the timeout, so a hung disk cannot hide the rest.
-            async with asyncio.timeout(WAIT_S / 2):
-                total, _, free = await asyncio.to_thread(shutil.disk_usage, node.settings.data_dir)
-    syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
-    return NodeDetails(
-        (node.clock() - node.startup.started_ns) / 1e9,
-        node.clients.connections,
-        total,
-        free,
-        median(syncs) * 1000 if syncs else None,
-        node.backup_schedule(),
-        node.problems.current(),
-    )
-
-
 def missing_services(node: Node) -> list[str]:
     return node.observers.consumers.missing(node.catalog, node.writes.cluster_ms(node.clock()))
 
 
-async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:
-    return msgspec.msgpack.encode(
-        await own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
-    )
+class NodeReports:
+    """Requests the reports of all nodes, and responds to their requests."""
 
+    def __init__(
+        self,
+        node: Node,
+        peers: PeerChannels,
+        backup_schedule: Callable[[], BackupSchedule] | None,
+    ) -> None:
+        """Create the object. ``backup_schedule`` is None if the node saves no backups."""
+        self._node = node
+        self._channel = peers.channel(REPORT, self._respond)
+        self._backup_schedule = backup_schedule
 
-async def gather_reports(node: Node, topic: Topic, subject: str = "") -> list[NodeReport]:
-    """Return the reports of all nodes that respond in time.
+    async def _own(self, topic: Topic, subject: str) -> NodeReport:
+        node = self._node
+        details = await self._details() if (topic, subject) == ("state", DETAILS) else None
+        engine, status = node.engine, node.engine.member_status
+        report = NodeReport(
+            node.name,
+            engine.status.role,
+            node.unready_reason,
+            status.ballot.round,
+            status.durable,
+            status.commit,
+            monotonic() * 1000,
+            details=details,
+        )
+        match topic:
+            case "state":
+                report.missing = missing_services(node)
+            case "agreement":
+                report.events = [*engine.trace.events, *engine.trace.writes]
+            case "dependencies":
+                report.dependencies = node.observers.consumers.dependencies()
+            case "calls":
+                report.calls = node.observers.consumers.samples(subject)
+        return report
 
-    Event timestamps are converted to Unix time on this node's clock.
-    """
-    peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
+    async def _details(self) -> NodeDetails:
+        node = self._node
+        total = free = None
+        if node.settings.data_dir:
+            with suppress(
+                OSError
+            ):  # This includes the timeout, so a hung disk cannot hide the rest.
+                async with asyncio.timeout(WAIT_S / 2):
+                    total, _, free = await asyncio.to_thread(
+                        shutil.disk_usage, node.settings.data_dir
+                    )
+        syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
+        return NodeDetails(
+            (node.clock() - node.startup.started_ns) / 1e9,
+            node.clients.connections,
+            total,
+            free,
+            median(syncs) * 1000 if syncs else None,
+            None if self._backup_schedule is None else self._backup_schedule(),
+            node.problems.current(),
+        )
 
-    async def fetch_report(name: str) -> NodeReport | None:
-        requested_s = monotonic()
-        with suppress(TimeoutError, WaypostError):
-            if peers is None or name == node.name:
-                report = await own_report(node, topic, subject)
-            else:
-                async with asyncio.timeout(WAIT_S):
-                    body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, subject)))
-                report = msgspec.msgpack.decode(body, type=NodeReport)
-            # As in NTP, assume that the peer read its clock halfway through the round trip.
-            shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
-            report.events = [
-                msgspec.structs.replace(
-                    each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
-                )
-                for each in report.events
-            ]
-            return report
-        return None
+    async def _respond(self, body: bytes) -> bytes:
+        return msgspec.msgpack.encode(
+            await self._own(*msgspec.msgpack.decode(body, type=tuple[Topic, str]))
+        )
 
-    names = [node.name] if peers is None else [each.name for each in peers.members()]
-    return list(filter(None, await asyncio.gather(*map(fetch_report, names))))
+    async def gather(self, topic: Topic, subject: str = "") -> list[NodeReport]:
+        """Return the reports of all nodes that respond in time.
+
+        Event timestamps are converted to Unix time on this node's clock.
+        """
+        node = self._node
+        peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
+        request = msgspec.msgpack.encode((topic, subject))
+
+        async def fetch_report(name: str) -> NodeReport | None:
+            requested_s = monotonic()
+            with suppress(TimeoutError, WaypostError):
+                if name == node.name:
+                    report = await self._own(topic, subject)
+                else:
+                    async with asyncio.timeout(WAIT_S):
+                        body = await self._channel.call(name, request)
+                    report = msgspec.msgpack.decode(body, type=NodeReport)
+                # As in NTP, assume that the peer read its clock halfway through the round trip.
+                shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
+                report.events = [
+                    msgspec.structs.replace(
+                        each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
+                    )
+                    for each in report.events
+                ]
+                return report
+            return None
+
+        names = [node.name] if peers is None else [each.name for each in peers.members()]
+        return list(filter(None, await asyncio.gather(*map(fetch_report, names))))

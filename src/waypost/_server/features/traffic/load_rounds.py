@@ -13,8 +13,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol import wire
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 
@@ -47,6 +50,8 @@ _NUMBER_MAX: Final = 1e9
 The limit is far above any realistic value, and prevents sums from overflowing to infinity.
 """
 
+_decode_reports: Final = msgspec.msgpack.Decoder(list[LoadReport]).decode
+
 Listener = Callable[[bytes], None]
 """A callback that receives the encoded weights of a service."""
 
@@ -54,10 +59,9 @@ Listener = Callable[[bytes], None]
 class LoadRounds:
     """Collects the load reports of all services on one node, and publishes instance weights."""
 
-    def __init__(self) -> None:
+    def __init__(self, peers: PeerChannels) -> None:
         self.round_s = REPORT_S
-        self.relay: Callable[[list[LoadReport]], None] = lambda _: None
-        """The callback that relays reports to the other nodes."""
+        self._channel = peers.channel("load", self._take_relayed)
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
         self._listeners: dict[ServiceName, set[Listener]] = {}
         self._uneven: set[ServiceName] = set()
@@ -106,7 +110,12 @@ class LoadRounds:
     def _relay(self) -> None:
         reports, self._unrelayed = self._unrelayed, []
         if reports:
-            self.relay(reports)
+            self._channel.broadcast(wire.encode(reports))
+
+    async def _take_relayed(self, body: bytes) -> bytes:
+        for load in _decode_reports(body):
+            self.add(load)
+        return b""
 
     def _begin_round(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(self.round_s, self._end_round)

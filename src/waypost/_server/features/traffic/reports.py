@@ -21,6 +21,7 @@ from waypost._protocol.traffic import (
 )
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import at_once, cooperatively, in_slices
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
@@ -73,14 +74,14 @@ class Traffic:
         catalog: Callable[[], Catalog],
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
+        peers: PeerChannels,
         *,
         is_collected: bool,
     ) -> None:
         self.is_collected = is_collected
         self.on_counts: list[OnCounts] = []
         """Callbacks that run for every service in every report of the cluster."""
-        self.relay: Callable[[bytes], None] | None = None
-        """The callback that sends reports to the peers, which pass them to ``take_relayed``."""
+        self._channel = peers.channel("traffic", self._take_relayed)
         self.shortest_s = REPORT_S
         """The interval between a client's reports while the node is not busy."""
         self._catalog, self._clock, self._wall_ms = catalog, clock, wall_ms
@@ -119,7 +120,7 @@ class Traffic:
         size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
         self._own_rows += size
         self._rows_by_identity[identity] += size
-        if self.relay is not None and report.services:
+        if report.services:
             self._unrelayed.append(_Relayed(identity, now_s, report))
             self._unrelayed_rows += size
             if self._unrelayed_rows >= _RELAYED_ROWS_MAX:
@@ -157,7 +158,7 @@ class Traffic:
                 known.append(row)
         return known
 
-    async def take_relayed(self, _: int, body: bytes) -> bytes:
+    async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
         sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
@@ -189,8 +190,8 @@ class Traffic:
         if self._timer is not None:
             self._timer.cancel()
         reports, self._unrelayed, self._unrelayed_rows, self._timer = self._unrelayed, [], 0, None
-        if reports and self.relay is not None:
-            self.relay(msgspec.msgpack.encode((self._now_s(), reports)))
+        if reports:
+            self._channel.broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
 
     def tick(self) -> None:
         """Adjust the interval between reports, and start closing the slots that are complete."""
@@ -212,7 +213,6 @@ class Traffic:
     def close(self) -> None:
         """Relay the remaining reports, and stop working."""
         self._relay()
-        self.relay = None
         if self._closing is not None:
             self._closing.cancel()
 

@@ -1,15 +1,13 @@
 """Read, set and remove the routing rules of services."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.routing import RoutingRule, Split, SplitList, split_of, validate_rule
-from waypost._server.features.checks.checks import Write
-from waypost._server.registry.node import Node
-from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
@@ -22,12 +20,13 @@ LISTED_BYTES_MAX: Final = 1 << 20
 class RoutingOperations:
     """The operations on routing rules that all APIs share."""
 
-    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
-        self._node, self._write, self._visible = node, write, visible
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
 
     def get(self, service: str) -> RoutingRule | None:
         """Return a service's rule as this node knows it, or raise ``Denied``."""
-        return self._visible().catalog.routing(service)
+        return self._registry.visible().catalog.routing(service)
 
     async def listed(self, service: str = "") -> SplitList:
         """Return the split of a service, or all visible splits if the name is empty."""
@@ -37,7 +36,7 @@ class RoutingOperations:
             if service
             else await sorted_cooperatively(list(self._node.catalog.routing_rules))
         )
-        catalog, splits, size = self._visible().catalog, list[Split](), 0
+        catalog, splits, size = self._registry.visible().catalog, list[Split](), 0
         async for name in cooperatively(names):
             if (service or catalog.shows(name)) and (rule := catalog.routing(name)) is not None:
                 split = split_of(name, rule)
@@ -66,7 +65,7 @@ class RoutingOperations:
             Rejected: A condition of ``SetRouting`` does not hold, or a quota is exceeded.
         """
         command = SetRouting(validate_service(service), rule and validate_rule(rule), cas)
-        done = await self._write([command])
+        done = await self._registry.write([command])
         unwrap(done.outcomes[0])
         return done.revision
 

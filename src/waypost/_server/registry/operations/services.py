@@ -1,4 +1,4 @@
-"""The registry operations that all APIs share.
+"""The core operations of the registry, which all APIs and features share.
 
 Writes go through the log and return their outcomes. Reads go through the ``ReadView`` that
 ``NodeRegistry.view`` returns.
@@ -9,8 +9,7 @@ coroutines of ``NodeRegistry``.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -29,6 +28,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.health_checks import Check
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.overrides import refuse_undrain_in_maintenance
 from waypost._protocol.wire import (
     ClusterRequest,
@@ -38,39 +38,24 @@ from waypost._protocol.wire import (
     Holding,
     NodeStatus,
     Outcomes,
-    Verified,
 )
 from waypost._server.catalog.instances import ASSIGNED_MAX
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.features.access.identities import IdentityOperations
-from waypost._server.features.access.logins import Logins
-from waypost._server.features.access.workload_logins import WorkloadLogins
-from waypost._server.features.checks.agent_sessions import AgentOperations
-from waypost._server.features.checks.checks import CheckOperations
-from waypost._server.features.checks.reachability import Reachability
-from waypost._server.features.diagnostics.node_metrics import metrics_of, metrics_of_services
-from waypost._server.features.diagnostics.node_reports import missing_services
-from waypost._server.features.diagnostics.overview import Diagnostics
-from waypost._server.features.keys import KeyOperations
-from waypost._server.features.overrides import OverrideOperations
-from waypost._server.features.traffic.rollouts import RolloutOperations
-from waypost._server.features.traffic.routing import RoutingOperations
-from waypost._server.features.traffic.views import traffic_metrics
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
-    SOCKET,
     Principal,
     is_allowed,
     require,
     require_request,
 )
-from waypost._server.registry.metrics import Metric
+from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import (
     validate_incarnation,
     with_new_incarnation,
 )
+from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
@@ -81,7 +66,6 @@ from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import cooperatively, pause
-from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,
     Rejected,
@@ -111,41 +95,26 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeRegistry:
-    """The registry operations that one node exposes to its APIs."""
+    """The core operations that one node exposes to its APIs and features."""
 
     def __init__(
-        self, node: Node, dialer: Dialer | None = None, sites: Sites | None = None
+        self, node: Node, sites: Sites | None = None, addresses: Mapping[str, str] | None = None
     ) -> None:
-        self._node = node
+        """Create the operations. ``addresses`` is the server's live table of open ports."""
+        self.node = node
         self._sites = sites
-        self.unfiltered: ReadView = LocalView(node, sites)
+        self._addresses = {} if addresses is None else addresses
+        self.rollback = RollbackDetector(node)
+        self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
         """A view without permission checks. Use it only to build caches that all principals share.
         """
         self.files = node.files
         self.connection_tracker = node.connection_tracker
-        self._dialer = dialer or Dialer()
-        self.reachability = Reachability(self._dialer)
         self.backups = Backups()
-        self.require_majority = node.freshness.require_majority
-        """Raise ``CutOff`` if this node has lost contact with a quorum."""
-        self._metrics: list[Callable[[], list[Metric]]] = [lambda: metrics_of(node)]
+        self.metrics = MetricSources()
         if sites is not None:
-            self._metrics.append(sites.metrics)
-        self.logins = Logins(node, self.write)
-        self.workload_logins = WorkloadLogins(node, self.write, partial(write_for, node, None))
-        self.identities = IdentityOperations(node, self.write, self.workload_logins.issuers)
-        checks = CheckOperations(node, self.write, self._dialer.allowed)
-        self.checks_from = checks.checks_from
-        self.put_check = checks.put_check
-        self.drop_check = checks.drop_check
-        self.report_check = checks.report_check
-        self.put_node, self.drop_node = checks.put_node, checks.drop_node
-        self.agents = AgentOperations(node, checks, self.write, partial(write_for, node, None))
-        self.overrides = OverrideOperations(node, self.write, self.withdraw, self._visible)
-        self.routing = RoutingOperations(node, self.write, self._visible)
-        self.rollouts = RolloutOperations(node, self.routing)
-        self.keys = KeyOperations(node, self.write, self._visible)
-        self.diagnostics = Diagnostics(node, self._visible)
+            self.metrics.add(sites.metrics)
+        node.problems.add(self.rollback.problems)
 
     def view(self, principal: Principal | None) -> ReadView:
         """Return a view of this site filtered by a principal's grants, or unfiltered for None."""
@@ -153,9 +122,9 @@ class NodeRegistry:
 
     def anonymous_view(self, identity: str) -> ReadView:
         """Return the view of an identity that needs no token, such as ``dns``."""
-        return self.view(Principal(self._node, b"", identity))
+        return self.view(Principal(self.node, b"", identity))
 
-    def _visible(self) -> ReadView:
+    def visible(self) -> ReadView:
         """Return the read view for the current principal.
 
         Operations use this view so that their error messages do not reveal data that the principal
@@ -193,21 +162,19 @@ class NodeRegistry:
         plain = Register(instance, session, health, why)
         register = plain if checks is None else RegisterChecked(plain, checks)
         require(register)
-        validate_incarnation(
-            self._node.catalog, instance.service, instance.id, instance.incarnation
-        )
-        commands: list[Command] = [with_new_incarnation(self._node.catalog, register)]
-        held = self._node.owned(session)
+        validate_incarnation(self.node.catalog, instance.service, instance.id, instance.incarnation)
+        commands: list[Command] = [with_new_incarnation(self.node.catalog, register)]
+        held = self.node.owned(session)
         grace_ms = min(suspect_ms or ttl_ms, ttl_ms)
         if held is not None and (held.ttl_ns, held.grace_ns) == (ttl_ms * 10**6, grace_ms * 10**6):
-            self._node.sessions.renewed(held, self._node.clock())
+            self.node.sessions.renewed(held, self.node.clock())
         elif session:
-            commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
-        done = await write_for(self._node, PRINCIPAL.get(), commands)
+            commands.insert(0, Attach(session, self.node.name, ttl_ms, grace_ms))
+        done = await write_for(self.node, PRINCIPAL.get(), commands)
         # If there are two commands, the first is an Attach. That command creates the session even
         # if the registration is rejected, so always track the session's lease.
         if len(commands) == 2:
-            self._node.own_session(
+            self.node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
@@ -215,13 +182,13 @@ class NodeRegistry:
         # Another node has just expired the session. Stop tracking the session, and retry the
         # registration below.
         except UnknownSession:
-            self._node.sessions.ended(session)
+            self.node.sessions.ended(session)
         except Superseded:
             if instance.incarnation:
                 raise
             # Another process has just registered the same id through another node. Catch up with
             # the log and retry below.
-            await self._node.barrier()
+            await self.node.barrier()
         return await self.register(
             instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
         )
@@ -230,30 +197,30 @@ class NodeRegistry:
         """Renew the lease of an instance that was registered with ``register``."""
         lease = _lease_of(service, instance_id)
         # This grant includes the permission to see the service, so no filtered view is needed.
-        require(Attach(lease, self._node.name, 0, 0))
-        if self._node.is_cut_off:
-            await self.require_majority()
+        require(Attach(lease, self.node.name, 0, 0))
+        if self.node.is_cut_off:
+            await self.node.freshness.require_majority()
         try:
             record = self.unfiltered.record(service, instance_id)
         except (UnknownService, UnknownInstance):
             # The instance may have just been registered through another node. Catch up with the
             # log, and then repeat the lookup.
-            await self._node.barrier()
+            await self.node.barrier()
             record = self.unfiltered.record(service, instance_id)
-        validate_incarnation(self._node.catalog, service, instance_id, incarnation)
+        validate_incarnation(self.node.catalog, service, instance_id, incarnation)
         if record.session == "":
-            return self._node.revision  # A permanent instance has no lease.
+            return self.node.revision  # A permanent instance has no lease.
         if record.session != lease:
             raise Rejected(
                 f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
-        held = self._node.owned(record.session)
+        held = self.node.owned(record.session)
         if held is not None and not record.suspect:
-            self._node.sessions.renewed(held, self._node.clock())
+            self.node.sessions.renewed(held, self.node.clock())
         else:
             await self._renew_elsewhere(record.session, is_suspect=record.suspect)
-        return self._node.revision
+        return self.node.revision
 
     async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
         """Forward a renewal to the node that owns the session, or take the session over on failure.
@@ -261,7 +228,7 @@ class NodeRegistry:
         A suspect session is always reattached to this node, because reattaching clears the suspect
         state.
         """
-        node = self._node
+        node = self.node
         session = node.catalog.sessions.find(lease)
         if session is None:
             raise UnknownSession("The session's lease has expired. Register the instance again.")
@@ -279,12 +246,12 @@ class NodeRegistry:
         lease = _lease_of(service, instance_id)
         # All incarnations of an instance share one session. If the request names a specific
         # incarnation, keep the session, because a newer incarnation may still be using it.
-        if not incarnation and self._node.catalog.sessions.find(lease) is not None:
+        if not incarnation and self.node.catalog.sessions.find(lease) is not None:
             commands.append(Detach(lease))
         done = await self.write(commands)
         unwrap(done.outcomes[0])
         if len(commands) == 2:
-            self._node.sessions.ended(lease)
+            self.node.sessions.ended(lease)
         return done.revision
 
     async def withdraw(self, keys: Iterable[InstanceKey]) -> None:
@@ -301,9 +268,9 @@ class NodeRegistry:
 
     async def withdraw_on_node(self, node: str, is_meant: Callable[[Instance], bool]) -> None:
         """Withdraw the expired instances on a Consul node for which ``is_meant`` returns True."""
-        if self._node.expired_instances:
+        if self.node.expired_instances:
             await pause()  # A transaction can search the table many times.
-            records = cooperatively(self._node.expired_instances.on_node(node))
+            records = cooperatively(self.node.expired_instances.on_node(node))
             await self.withdraw([key_of(one) async for one in records if is_meant(one.instance)])
 
     async def set_health(
@@ -325,8 +292,8 @@ class NodeRegistry:
         # Wait for the revision at which the instance last changed, not the revision of this write.
         # If the instance was already draining, the write changed nothing, so watchers never receive
         # the write's revision.
-        revision = self._visible().record(service, instance_id).revision
-        here, peers = self._node.observers.watches.all_seen, self._node.peers
+        revision = self.visible().record(service, instance_id).revision
+        here, peers = self.node.observers.watches.all_seen, self.node.peers
         if peers is None:
             watchers, unseen = await here(service, revision, deadline_ms / 1000)
             return Drained(revision, watchers, unseen)
@@ -343,11 +310,11 @@ class NodeRegistry:
             Rejected: The instance is in maintenance.
         """
         require(SetHealth(service, instance_id, "passing"))
-        await self._node.barrier()
-        validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
-        record = self._visible().record(service, instance_id)
+        await self.node.barrier()
+        validate_incarnation(self.visible().catalog, service, instance_id, incarnation)
+        record = self.visible().record(service, instance_id)
         if record.health != "draining":
-            return self._node.revision
+            return self.node.revision
         refuse_undrain_in_maintenance(record)
         return await self.set_health(service, instance_id, "passing")
 
@@ -357,38 +324,42 @@ class NodeRegistry:
         Raises:
             Denied: The current principal may not run all of the commands.
         """
-        return await write_for(self._node, PRINCIPAL.get(), commands)
+        return await write_for(self.node, PRINCIPAL.get(), commands)
+
+    async def write_as_node(self, commands: list[Command]) -> Outcomes:
+        """Commit commands with the node's own authority, whatever the current principal may do."""
+        return await write_for(self.node, None, commands)
 
     # Sessions and the cluster
 
     def is_connected(self, service: str, instance_id: str) -> bool:
         """Return True if an instance is kept alive by a connection rather than by renewals."""
-        record = (self._visible().catalog.service(service) or {}).get(instance_id)
+        record = (self.visible().catalog.service(service) or {}).get(instance_id)
         return record is not None and record.session not in ("", _lease_of(service, instance_id))
 
     def holdings(self, session_id: str) -> list[Holding]:
         """Return the instances that a session keeps alive."""
-        session = self._node.catalog.sessions.find(session_id)
+        session = self.node.catalog.sessions.find(session_id)
         if session is None:
             return []
-        held = [record.instance for record in self._node.catalog.held(session)]
+        held = [record.instance for record in self.node.catalog.held(session)]
         return [Holding(one.service, one.id, one.incarnation) for one in held]
 
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
         """Take a snapshot, and return its revision and the chunks of the snapshot file."""
         require_request(wire.BACKUP, "take a snapshot")
-        if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
+        if PRINCIPAL.get() is None and self.node.catalog.mode == "mixed":
             raise Denied("Taking a snapshot requires an admin token.")
         if consistency == "linearizable":
-            await self._node.barrier()
-        revision, chunks = self._node.dump()
+            await self.node.barrier()
+        revision, chunks = self.node.dump()
         snap = SnapshotMeta(revision, NO_BALLOT, KIND_BATCH, 0)
-        return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
+        return revision, backup(snap, chunks, cluster=int(self.node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
         """List or change the members of the cluster, or raise the cluster version."""
         require_request(wire.CLUSTER, "view or change cluster members")
-        node, peers, principal = self._node, self._node.peers, PRINCIPAL.get()
+        node, peers, principal = self.node, self.node.peers, PRINCIPAL.get()
         is_limited = (
             principal is not None and principal.is_limited and not principal.identity.grants.admin
         )
@@ -409,25 +380,7 @@ class NodeRegistry:
             )
         return await peers.handle(request)
 
-    def note_read(self, key: str, principal: Principal | None = None) -> None:
-        """Add an access log entry for a read of ``key``, by default for the current principal."""
-        principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
-        if principal is not None and trail is not None:
-            trail.saw(
-                principal.identity.name, "read-key", principal.protocol, principal.address, key
-            )
-
     # The node itself
-
-    async def verify(self, service: str, instance_id: str, seen_as: str = "") -> Verified:
-        """Try to connect to an instance's advertised address, and return the result.
-
-        Raises:
-            NotDialled: This node is too busy, or may not connect to the address for ``seen_as``.
-        """
-        require_request(wire.VERIFY, "test the reachability of", service)
-        instance = self._visible().record(service, instance_id).instance
-        return await self.reachability.test(instance.host, instance.port, seen_as)
 
     def status(self, principal: Principal | None = None) -> NodeStatus:
         """Return the node's status.
@@ -436,32 +389,18 @@ class NodeRegistry:
         """
         principal = principal or PRINCIPAL.get()
         may_see_details = principal is None or not principal.is_limited or principal.may_inspect("")
-        return status_of(self._node, self._sites, names_clients=may_see_details)
+        return status_of(
+            self.node,
+            self._sites,
+            names_clients=may_see_details,
+            http_port=self.port_of("http"),
+            https_port=self.port_of("https"),
+        )
 
-    def is_ready(self) -> tuple[bool, str]:
-        """Return whether this node accepts writes, and a message that describes its state."""
-        return self._node.is_ready()
-
-    @property
-    def scripts_on(self) -> str:
-        """This node's name if the current principal may register script checks, otherwise empty."""
-        principal = PRINCIPAL.get()
-        is_by_socket = principal is not None and principal.protocol == SOCKET
-        is_trusted = is_by_socket or self._node.catalog.mode == "open"
-        return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
-
-    def metrics(self) -> list[Metric]:
-        """Return the metrics of the node and its APIs."""
-        return [metric for count in self._metrics for metric in count()]
-
-    async def service_metrics(self) -> list[Metric]:
-        services = await self.diagnostics.worst_first(set(missing_services(self._node)))
-        traffic = await traffic_metrics(self._node.traffic, self._visible().catalog.shows)
-        return metrics_of_services(services) + traffic
-
-    def count_also(self, metrics: Callable[[], list[Metric]]) -> None:
-        """Register a callback that provides additional metrics."""
-        self._metrics.append(metrics)
+    def port_of(self, listener: str) -> int:
+        """Return the port of a listener, such as "https", or 0 if that listener is not open."""
+        address = self._addresses.get(listener)
+        return 0 if address is None else split_host_port(address)[1]
 
 
 async def write_for(node: Node, principal: Principal | None, commands: list[Command]) -> Outcomes:

@@ -12,6 +12,7 @@ from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Reader, Watcher, Watches, WatchOptions
+from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sites.all_sites import MergedSites, Sites
 from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.interface import Location, ReadView
@@ -23,8 +24,9 @@ from waypost.model import Query, Record, Revision, ServiceName, Source
 class LocalView(ReadView):
     """The view of the local site's catalog. Subclasses change only the source of service data."""
 
-    def __init__(self, node: Node, sites: Sites | None) -> None:
+    def __init__(self, node: Node, sites: Sites | None, rollback: RollbackDetector) -> None:
         self._node = node
+        self._rollback = rollback
         self._sites = sites
         self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
@@ -109,7 +111,7 @@ class LocalView(ReadView):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
-        self._node.note_seen_by_client(since)
+        self._rollback.note_client_revision(since)
         # If the client's cache contains instances from remote sites, start from revision 0. That
         # forces a full snapshot, which is the only way to remove those instances from the cache.
         return self._begin(service, reader, 0 if options.holds_other_sites else since, options)
@@ -206,7 +208,7 @@ class SiteView(LocalView):
     """A view of this node's replica of a remote site, with the replica's revision and age."""
 
     def __init__(self, local: LocalView, site: Site) -> None:
-        super().__init__(local._node, local._sites)
+        super().__init__(local._node, local._sites, local._rollback)
         self._local, self._site = local, site
         self._responses, self._watches = site.responses, site.watches
 
@@ -244,7 +246,7 @@ class MergedView(LocalView):
     """A view that falls back to remote sites. ``revision`` still refers to the local log."""
 
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
-        super().__init__(local._node, local._sites)
+        super().__init__(local._node, local._sites, local._rollback)
         self._local, self._merged = local, merged
         self._responses = merged.responses
 

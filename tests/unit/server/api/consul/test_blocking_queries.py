@@ -236,7 +236,7 @@ async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(server: M
 
     check = Check("disk", "disk", "manual")
     node = server.registry.unfiltered.name
-    await server.registry.put_check("", "", check, node=node, status="critical")
+    await server.features.checks.put("", "", check, node=node, status="critical")
 
     (entry,) = (await woken(task)).json()
     assert [each["CheckID"] for each in entry["Checks"]] == ["disk", "serfHealth"]

@@ -151,7 +151,7 @@ async def test_no_other_api_takes_a_script(server: Mounted) -> None:
     assert "kind" in response.text
     check = Check("c", kind="script", args=("true",), runs_on=name)
     with pytest.raises(Invalid, match="only through the Consul API"):
-        await server.registry.put_check("job", "job", check)
+        await server.features.checks.put("job", "job", check)
     with pytest.raises(Invalid, match="only through the Consul API"):
         validate_check(msgspec.structs.replace(check, kind="ttl", ttl_ms=1_000))
 

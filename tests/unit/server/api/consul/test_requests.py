@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.server.api.direct import DirectClient
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
+from waypost._server.app import build_features
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.operations.services import NodeRegistry
 
@@ -20,7 +21,9 @@ async def api() -> AsyncIterator[DirectClient]:
     node = await open_node(NodeConfig(), on_fatal=print)
     try:
         registry = NodeRegistry(node)
-        yield DirectClient(ConsulApi(registry, registry.unfiltered, "10.0.0.1:8300"))
+        yield DirectClient(
+            ConsulApi(build_features(registry), registry.unfiltered, "10.0.0.1:8300")
+        )
     finally:
         await node.stop()
 

@@ -10,7 +10,7 @@ async def split(server: Mounted) -> None:
         weights = {"Passing": weight, "Warning": 2}
         service = {"ID": name, "Service": "web", "Meta": {"version": version}, "Weights": weights}
         await register(server, service | {"Tags": [f"v{version}"]})
-    await server.registry.routing.set_split("web", {"1": 80, "2": 20})
+    await server.features.routing.set_split("web", {"1": 80, "2": 20})
 
 
 async def register(server: Mounted, service: dict[str, object]) -> None:
@@ -51,11 +51,11 @@ async def test_share_of_a_failed_version_goes_to_the_others(server: Mounted) -> 
 async def test_blocking_query_returns_when_the_split_changes(server: Mounted) -> None:
     await split(server)
     task = await begin(server, f"{WEB}?passing")
-    await server.registry.routing.set_split("web", {"3": 100})
+    await server.features.routing.set_split("web", {"3": 100})
     assert [each["Service"]["ID"] for each in (await woken(task)).json()] == ["d"]
 
     task = await begin(server, WEB)
-    await server.registry.routing.clear("web")
+    await server.features.routing.clear("web")
     await woken(task)
     assert await weights(server) == {"a": 7, "b": 1, "c": 3, "d": 5}
 
@@ -68,7 +68,7 @@ async def test_copying_a_listed_service_keeps_its_own_weights(server: Mounted) -
     for service in services:
         await register(server, service)
 
-    await server.registry.routing.clear("web")
+    await server.features.routing.clear("web")
     assert await weights(server) == {"a": 7, "b": 9, "c": 3, "d": 5}
     assert (await weights(server, kind="Warning"))["a"] == 2
     assert "waypost-split-weight" not in (await server.request(WEB)).text

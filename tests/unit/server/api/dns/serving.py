@@ -19,6 +19,7 @@ class World:
 
     def __init__(self, server: Server) -> None:
         self.registry = server.registry
+        self.features = server.features
         self.native_address = server.native_address
         self.family = socket.AF_INET
         host, port = server.addresses["dns"].rsplit(":", 1)

@@ -18,9 +18,9 @@ async def test_dns_tells_all_services_until_it_may_tell_only_some() -> None:
     async with serving() as world:
         await world.register("orders", "o-1", "10.0.0.1")
         await world.register("pay", "p-1", "10.0.0.2")
-        handle = world.registry.identities.handle
+        handle = world.features.identities.handle
         await handle(AccessRequest("allow", "ann", Grants(admin=True), TOKEN))
-        PRINCIPAL.set(principal_of(world.registry._node, token_of(bytes(32))))
+        PRINCIPAL.set(principal_of(world.registry.node, token_of(bytes(32))))
         await handle(AccessRequest("enforce"))
         assert await code(world, "orders.service.consul") == "NOERROR"
         assert await code(world, "pay.service.consul") == "NOERROR"

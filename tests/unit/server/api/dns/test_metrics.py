@@ -14,7 +14,7 @@ def counted(world: World) -> dict[str, float]:
     """Return the DNS counters that are above zero."""
     return {
         "/".join([metric.name.removeprefix("waypost_dns_"), *labels.values()]): value
-        for metric in world.registry.metrics()
+        for metric in world.registry.metrics.collect()
         for labels, value in metric.samples
         if metric.name.startswith("waypost_dns_") and value
     }

@@ -124,7 +124,9 @@ async def test_a_client_elsewhere_that_asks_too_often_is_told_to_come_by_tcp(
 
         assert DNSRecord.parse(reply).header.tc == 1
         counted = {
-            each.name: each.samples[0][1] for each in world.registry.metrics() if each.samples
+            each.name: each.samples[0][1]
+            for each in world.registry.metrics.collect()
+            if each.samples
         }
         assert counted["waypost_dns_limited_total"] > 0
 

@@ -200,7 +200,7 @@ async def test_nodes_and_addresses_are_found_in_the_registry() -> None:
             "web.service.dc1.consul.",
         ]
 
-        await world.registry.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
+        await world.features.checks.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
         assert answer_texts(await world.query("rack-1.node.waypost")) == ["10.0.9.9"]
         assert answer_texts(await world.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
 
@@ -270,7 +270,7 @@ async def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never(
         assert (answer_texts(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
         assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"
         assert other.requests == ["example.org."]
-        forwarded = {each.name: each.samples for each in world.registry.metrics()}
+        forwarded = {each.name: each.samples for each in world.registry.metrics.collect()}
         assert forwarded["waypost_dns_forwarded_total"] == [({}, 1)]
 
         plain = DNSRecord.question("example.org")

@@ -713,7 +713,7 @@ async def test_older_registration_does_not_replace_a_newer_one(server: Mounted) 
 
 
 async def test_newest_of_concurrent_registrations_wins(server: Mounted) -> None:
-    api = EurekaApi(server.registry, server.registry.unfiltered)
+    api = EurekaApi(server.features, server.registry.unfiltered)
     # Without sockets, both requests reach the handler before either is written.
     bodies = [posted(lastDirtyTimestamp=dirty) for dirty in ("2000", "1000")]
     responses = await asyncio.gather(

@@ -18,18 +18,18 @@ async def secure(scenario: Scene) -> None:
     await scenario.add("sky")
     await scenario.remove(await scenario.add("clock", version="0.1"))
     for name, grants in GRANTS.items():
-        await scenario.registry.identities.handle(
+        await scenario.features.identities.handle(
             AccessRequest("allow", name, grants, sha256_of(TOKENS[name]))
         )
         PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
-    await scenario.registry.identities.handle(AccessRequest("enforce"))
+    await scenario.features.identities.handle(AccessRequest("enforce"))
 
 
 async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
     await secure(scenario)
     await scenario.request("/v0.1/servers", 401)
     await scenario.request("/v0.1/servers", 204, method="OPTIONS")
-    await scenario.registry.identities.handle(
+    await scenario.features.identities.handle(
         AccessRequest("allow", "anyone", Grants(resolve=("sky",)))
     )
     question = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
@@ -78,7 +78,7 @@ async def test_server_name_that_an_older_node_did_not_check_is_not_listed(
     assert await scenario.listed(search="bank") == []
 
     grants = Grants(register=("sky", "bank"))
-    await scenario.registry.identities.handle(AccessRequest("allow", "sky", grants, replaces=True))
+    await scenario.features.identities.handle(AccessRequest("allow", "sky", grants, replaces=True))
     assert await scenario.listed(search="bank") == ["bank ${VERSION}"]
 
 

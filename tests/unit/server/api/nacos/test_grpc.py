@@ -143,7 +143,7 @@ async def test_a_client_can_disable_its_instance_and_enable_it_again(world: Worl
 
 async def test_a_persistent_instance_outlives_its_client_and_has_its_port_checked(world: World):
     peer = await world.connect()
-    await peer.register("db", world.server.server.node.ports["http"], ephemeral=False)
+    await peer.register("db", world.server.registry.port_of("http"), ephemeral=False)
     await peer.register("db", 9, ephemeral=False)
     await peer.register("db", 10)
     peer.transport.abort()

@@ -119,13 +119,14 @@ async def test_other_machines_are_served_by_tls_alone(world: World):
     for client_info in node.connection_tracker.present:
         client_info.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
-    by_tls = await world.connect(f"127.0.0.1:{node.ports['https'] + 1000}", ssl=context)
+    https_port = world.server.registry.port_of("https")
+    by_tls = await world.connect(f"127.0.0.1:{https_port + 1000}", ssl=context)
     by_tls.token = plain.token
 
     await by_tls.register("shop", 1)
     refusal = await plain.request("ServiceQueryRequest", 403, serviceName="shop")
 
-    assert f"port {node.ports['https']}" in refusal["message"]
+    assert f"port {https_port}" in refusal["message"]
 
 
 @pytest.mark.parametrize("is_secured", [True])

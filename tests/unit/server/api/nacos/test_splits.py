@@ -17,7 +17,7 @@ async def split(world: World) -> None:
     for (port, weight), version in zip(OWN.items(), "1223", strict=True):
         host = {"port": port, "weight": weight, "clusterName": f"v{version}"}
         await write(world, "POST", host | {"metadata": {"version": version}})
-    await world.server.registry.routing.set_split("web", {"1": 80, "2": 20})
+    await world.server.features.routing.set_split("web", {"1": 80, "2": 20})
 
 
 async def write(world: World, method: str, host: dict[str, Any]) -> None:
@@ -36,10 +36,10 @@ async def test_lists_and_pushes_follow_the_split(world: World) -> None:
     assert weights(await world.http(LIST, serviceName="web")) == SPLIT
     assert weights((await peer.subscribe("web"))["serviceInfo"]) == SPLIT
 
-    await world.server.registry.routing.set_split("web", {"3": 100})
+    await world.server.features.routing.set_split("web", {"3": 100})
     assert weights((await peer.pushed())["serviceInfo"]) == {1: 0, 2: 0, 3: 0, 4: 255}
 
-    await world.server.registry.routing.clear("web")
+    await world.server.features.routing.clear("web")
     assert weights((await peer.pushed())["serviceInfo"]) == OWN
     response = await peer.request("ServiceQueryRequest", serviceName="web")
     assert weights(response["serviceInfo"]) == OWN
@@ -64,7 +64,7 @@ async def test_copying_a_listed_host_keeps_its_own_weight(world: World, method: 
     for host in (await world.http(LIST, serviceName="web"))["hosts"]:
         await write(world, method, host | ({"weight": 9} if host["port"] == 2 else {}))
 
-    await world.server.registry.routing.clear("web")
+    await world.server.features.routing.clear("web")
     info = await world.http(LIST, serviceName="web")
     assert weights(info) == OWN | {2: 9}
     assert all(list(host["metadata"]) == ["version"] for host in info["hosts"])

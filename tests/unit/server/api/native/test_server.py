@@ -14,7 +14,6 @@ from waypost._protocol import wire
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.runtime.scheduler import (
     TIME_SLICE_S,
@@ -27,7 +26,7 @@ from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
 async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
-    another = NativeServer(world.node, NodeRegistry(world.node), "127.0.0.1", 0)
+    another = NativeServer(world.node, world.features, "127.0.0.1", 0)
 
     host, port = await another.start()
 
@@ -37,7 +36,7 @@ async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
 
 
 async def test_a_port_that_is_taken_is_an_error(world: World) -> None:
-    another = NativeServer(world.node, NodeRegistry(world.node), *world.address)
+    another = NativeServer(world.node, world.features, *world.address)
 
     with pytest.raises(OSError, match="ddress already in use"):
         await another.start()

@@ -7,7 +7,6 @@ from tests.unit.server.api.native.world import World, until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Instance, resolvable
 from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 
@@ -232,7 +231,7 @@ async def test_client_is_notified_of_a_moved_session_after_a_bulk_registration(
     await peer.receive(wire.OUTCOMES, peer.request(wire.WRITE, batch))
     await peer.attach("s")
 
-    await NodeRegistry(world.node).write([Attach("s", "another-node", 9_000, 2_000)])
+    await world.features.registry.write([Attach("s", "another-node", 9_000, 2_000)])
     await world.advance(1)
 
     assert wire.decode_text(await peer.receive(wire.MOVED, 0)) == "s"

@@ -9,6 +9,7 @@ from typing import Any
 from tests.support.native_peer import Peer
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
+from waypost._server.app import build_features
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import engine_in_memory
@@ -91,7 +92,8 @@ class World:
         self.gate = Gate(engine, self.node)
         self.node.start(self.gate)
         self.node.ticker.stop()  # only ``advance`` lets anything become due
-        self.server = NativeServer(self.node, NodeRegistry(self.node), "127.0.0.1", 0)
+        self.features = build_features(NodeRegistry(self.node))
+        self.server = NativeServer(self.node, self.features, "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
         self.loop_errors: list[dict[str, Any]] = []

@@ -48,7 +48,7 @@ async def test_failing_check_output_is_shown_only_with_the_grant(server: Mounted
     result = {"status": "critical", "output": "disk full"}
     await server.request(f"{check}/report", method="POST", json=result)
     admin, reader = token_of(bytes(32)), token_of(b"r" * 32)
-    handle = server.registry.identities.handle
+    handle = server.features.identities.handle
     await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(admin)))
     PRINCIPAL.set(principal_of(server.server.node, admin))
     await handle(AccessRequest("allow", "web", Grants(resolve=("*",)), sha256_of(reader)))
@@ -81,10 +81,10 @@ async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> 
     token = token_of(bytes(32))
     async with mounted(NodeConfig(data_dir=str(tmp_path))) as server:
         allow = AccessRequest("allow", "ann", Grants(keys=("*",)), sha256_of(token))
-        await server.registry.identities.handle(allow)
+        await server.features.identities.handle(allow)
         PRINCIPAL.set(principal_of(server.server.node, token))
         for name in "abcde":
-            await server.registry.keys.put(PutKey(name, b""))
+            await server.features.keys.put(PutKey(name, b""))
 
         lines = (await server.request("/api/v1/audit?limit=2&offset=1")).json()["lines"]
 
@@ -126,7 +126,7 @@ async def test_overview_is_sorted_by_traffic(world: World, order: str, expected:
     for name in sorted(expected):
         await world.register(name, "1", health="critical" if name == "down" else "passing")
     assert (await world.get("/api/v1/overview"))["with_bad_calls"] is None
-    store = world.node.traffic.store
+    store = world.features.traffic.store
     for name, counts in (
         ("busy", Counts(900, 0, {20: 900})),
         ("failing", Counts(100, 2, {10: 98})),
@@ -161,8 +161,8 @@ async def test_overview_shows_that_traffic_is_not_collected(world: World) -> Non
 
 async def test_cluster_report_lists_dead_agents_first(world: World) -> None:
     for name in ("m-1", "m-2", "m-3"):
-        await world.registry.agents.report(AgentReport(name, f"127.0.0.{name[-1]}"))
-    await world.registry.report_check("", "", ALIVE, "critical", "", node="m-3")
+        await world.features.agents.report(AgentReport(name, f"127.0.0.{name[-1]}"))
+    await world.features.checks.report("", "", ALIVE, "critical", "", node="m-3")
 
     report = await world.get("/api/v1/cluster?limit=2")
 

@@ -91,7 +91,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
         assert f"'ann' was sent in plaintext by {address}" in warning
         assert TOKEN not in warning
         new = sha256_of(token_of(b"n" * 32))
-        await there.registry.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
+        await there.features.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
         while there.registry.status().warnings:
             await asyncio.sleep(0.01)
 

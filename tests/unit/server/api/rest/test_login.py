@@ -15,7 +15,7 @@ from waypost._protocol.versions import V2, V3
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.features.access import logins
+from waypost._server.features.access import console_logins as logins
 from waypost.errors import Denied
 
 SESSION = "/api/v1/session"

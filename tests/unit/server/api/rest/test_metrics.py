@@ -111,7 +111,7 @@ async def test_the_node_and_the_api_are_counted(world: World) -> None:
 
     assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     assert families["waypost_instances"].samples == {("waypost_instances", frozenset()): 1}
-    reported = {metric.name for metric in world.registry.metrics()}
+    reported = {metric.name for metric in world.registry.metrics.collect()}
     assert reported <= families.keys()
     counted = {
         tuple(dict(labels)[key] for key in ("route", "method", "status")): value

@@ -19,7 +19,7 @@ from waypost.model import validate_instance_id, validate_service
 async def test_every_route_is_described_and_nothing_else(world: World) -> None:
     document = await world.get("/openapi.json")
 
-    api = RestApi(world.registry, world.registry.unfiltered)
+    api = RestApi(world.features, world.registry.unfiltered)
     assert document["paths"].keys() == api.router.resources.keys()
 
 

@@ -6,10 +6,11 @@ import json
 import pytest
 
 from tests.unit.server.api.rest.world import INSTANCE, World, of, until
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.wire import Verified
 from waypost._server.features.checks.reachability import Reachability
+from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.status import status_of
 from waypost.model import Health
 
 WEB_1 = of("web") + "/instances/web-1"
@@ -521,12 +522,13 @@ async def test_the_node_says_how_it_is(world: World) -> None:
     assert status["node"] == world.node.name
     assert status["instances"] == 1
     assert status["role"] == "leader"
-    assert status["members"] == list(status_of(world.node).members)
+    assert status["members"] == list(world.registry.status().members)
 
 
 class Leaderless(NodeRegistry):
-    def is_ready(self) -> tuple[bool, str]:
-        return False, "no leader"
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        node.problems.add_readiness(lambda: [NodeProblem("NoQuorum", "critical", "no leader")])
 
 
 @pytest.mark.parametrize("registry_class", [Leaderless])

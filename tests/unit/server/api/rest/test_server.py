@@ -29,24 +29,24 @@ async def test_port_zero_asks_for_any_and_tells_which(world: World) -> None:
 async def test_a_taken_port_is_an_error_at_once(world: World) -> None:
     # Also when it is taken by a server like this one: it must not be shared in silence.
     with pytest.raises(OSError, match="already in use"):
-        await server_of(world.registry, world.host, world.port).start()
+        await server_of(world.features, world.host, world.port).start()
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
         with pytest.raises(OSError, match="already in use"):
-            await server_of(world.registry, "127.0.0.1", other.getsockname()[1]).start()
+            await server_of(world.features, "127.0.0.1", other.getsockname()[1]).start()
 
     assert await alive(world.host, world.port)
 
 
 async def test_an_address_of_another_machine_is_an_error_at_once(world: World) -> None:
     with pytest.raises(OSError, match="assign requested address"):
-        await server_of(world.registry, "192.0.2.1", 0).start()
+        await server_of(world.features, "192.0.2.1", 0).start()
 
 
 @pytest.mark.parametrize("host", ["localhost", "::1"])
 async def test_a_host_may_be_a_name_or_of_ipv6(world: World, host: str) -> None:
-    another = server_of(world.registry, host, 0)
+    another = server_of(world.features, host, 0)
     try:
         bound, port = await another.start()
     except OSError:
@@ -74,7 +74,7 @@ async def test_a_stopped_server_gives_its_port_back(world: World) -> None:
     with pytest.raises(httpx2.ConnectError):
         await alive(world.host, world.port)
 
-    again = server_of(world.registry, world.host, world.port)
+    again = server_of(world.features, world.host, world.port)
     assert await again.start() == (world.host, world.port)
     assert await alive(world.host, world.port)
     await again.stop()
@@ -83,7 +83,7 @@ async def test_a_stopped_server_gives_its_port_back(world: World) -> None:
 async def test_stopping_twice_does_nothing(world: World) -> None:
     await world.server.stop()
     await world.server.stop()
-    await server_of(world.registry).stop()
+    await server_of(world.features).stop()
 
 
 async def test_a_server_stops_within_a_second_whatever_clients_do(world: World) -> None:

@@ -328,7 +328,7 @@ async def test_a_reader_that_never_reads_is_let_go(
 ) -> None:
     await world.register("web", "a", meta=BIG)
     monkeypatch.setattr(server, "UNREAD_MS", 300)
-    impatient = server_of(world.registry)
+    impatient = server_of(world.features)
     address = await impatient.start()
     async with unread(address):
         await until(lambda: len(world.node.observers.watches) == 1)

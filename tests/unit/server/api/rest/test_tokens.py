@@ -22,7 +22,7 @@ def basic(token: str) -> dict[str, str]:
 
 
 async def enforce(server: Mounted) -> None:
-    handle = server.registry.identities.handle
+    handle = server.features.identities.handle
     await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
     PRINCIPAL.set(principal_of(server.server.node, TOKEN))
     grants = Grants(register=("orders",), resolve=("*",))
@@ -83,7 +83,7 @@ async def test_anonymous_grants_depend_on_client_address(
     await server.register("orders", "o-1")
     await server.register("pay", "p-1")
     await enforce(server)
-    handle = server.registry.identities.handle
+    handle = server.features.identities.handle
     await handle(AccessRequest("allow", "anyone", Grants(resolve=("orders",))))
     assert set((await server.request("/v1/catalog/services")).json()) == {"consul", "orders"}
 
@@ -110,11 +110,11 @@ async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) 
         await asyncio.sleep(0.001)
 
     rotated = sha256_of(token_of(b"n" * 32))
-    await server.registry.identities.handle(
+    await server.features.identities.handle(
         AccessRequest("rotate", "orders", sha256=rotated, ms=60_000)
     )
     assert len(watches)
-    await server.registry.identities.handle(AccessRequest("revoke", "orders"))
+    await server.features.identities.handle(AccessRequest("revoke", "orders"))
 
     with pytest.raises(httpx2.RemoteProtocolError):
         await asyncio.wait_for(waiting, 10)
@@ -136,7 +136,7 @@ async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> 
 
 async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -> None:
     await enforce(server)
-    handle = server.registry.identities.handle
+    handle = server.features.identities.handle
     bob = token_of(b"b" * 32)
     await handle(AccessRequest("allow", "bob", Grants(admin=True), sha256_of(bob)))
     async with server.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
@@ -161,7 +161,7 @@ async def test_connection_does_not_keep_a_principal_for_another_or_a_revoked_tok
 ) -> None:
     await server.register("orders", "o-1")
     await enforce(server)
-    path, handle = "/api/v1/services/orders", server.registry.identities.handle
+    path, handle = "/api/v1/services/orders", server.features.identities.handle
 
     for headers, status in [(basic(ORDERS), 200), ({}, 401), (basic("other"), 401)] * 2:
         await server.request(path, status, method=method, headers=headers)
@@ -182,7 +182,7 @@ async def test_stream_sends_nothing_after_the_revocation(server: Mounted) -> Non
             pass
 
         # The revocation also deregisters the instance.
-        await server.registry.identities.handle(AccessRequest("revoke", "orders"))
+        await server.features.identities.handle(AccessRequest("revoke", "orders"))
 
         with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError)):
             async for line in lines:

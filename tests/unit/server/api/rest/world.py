@@ -11,20 +11,24 @@ from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.api.rest.app import RestApi
+from waypost._server.app import build_features
 from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.features.container import Features
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.unfiltered import LocalView
+from waypost._server.transport.dialer import Dialer
 
 INSTANCE = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 
 
 class World:
     def __init__(
-        self, node: Node, registry: NodeRegistry, server: HttpServer, address: tuple[str, int]
+        self, node: Node, features: Features, server: HttpServer, address: tuple[str, int]
     ) -> None:
         self.node = node
-        self.registry = registry
+        self.features = features
+        self.registry = features.registry
         self.server = server
         self.host, self.port = address
         self.client = httpx2.AsyncClient(
@@ -87,15 +91,16 @@ def reading_through(view: type[LocalView]) -> Callable[[Node], NodeRegistry]:
 
     def make(node: Node) -> NodeRegistry:
         registry = NodeRegistry(node)
-        registry.unfiltered = view(node, None)
+        registry.unfiltered = view(node, None, registry.rollback)
         return registry
 
     return make
 
 
-def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
+def server_of(features: Features, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
+    registry = features.registry
     return HttpServer(
-        ApiDispatcher(registry, RestApi(registry, registry.unfiltered), {}, Hosts()),
+        ApiDispatcher(registry, RestApi(features, registry.unfiltered), {}, Hosts()),
         registry.files,
         host,
         port,
@@ -103,12 +108,14 @@ def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) ->
 
 
 @asynccontextmanager
-async def opened(make: Callable[[Node], NodeRegistry] = NodeRegistry) -> AsyncIterator[World]:
+async def opened(
+    make: Callable[[Node], NodeRegistry] = NodeRegistry, dialer: Dialer | None = None
+) -> AsyncIterator[World]:
     failures: list[BaseException] = []
     node = await open_node(NodeConfig(), on_fatal=failures.append)
-    registry = make(node)
-    server = server_of(registry)
-    there = World(node, registry, server, await server.start())
+    features = build_features(make(node), dialer)
+    server = server_of(features)
+    there = World(node, features, server, await server.start())
     try:
         yield there
     finally:

@@ -54,7 +54,9 @@ class Registry:
         self._thread.submit(self.server.registry.register(instance, ttl_ms=0)).result()
 
     def metric(self, name: str) -> float:
-        found = {m.name: m.samples[0][1] for m in self.server.registry.metrics() if m.samples}
+        found = {
+            m.name: m.samples[0][1] for m in self.server.registry.metrics.collect() if m.samples
+        }
         return found[f"waypost_xds_{name}"]
 
     def stop(self) -> None:

@@ -78,7 +78,7 @@ async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int)
             await registry.write([Register(each, "", "passing", "") for each in instances])
 
         async def seen(rule: RoutingRule) -> tuple[list[str], set[int]]:
-            await registry.routing.write("orders", rule)
+            await server.features.routing.write("orders", rule)
             cache.forget(["orders"])
             await cache.prepare(RDS, "orders")
             (host,) = decoded(route_pb2.RouteConfiguration, cache.find(RDS, "orders")).virtual_hosts

@@ -207,7 +207,7 @@ async def test_one_login_cannot_end_the_tokens_of_others(
     url = f"http://{node.addresses['http']}/v1/"
     async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
         assert (await http.post("acl/logout", headers=shared)).status_code == 403
-        with mock.patch.object(node.registry.workload_logins, "_write_as_node") as write:
+        with mock.patch.object(node.registry, "write_as_node") as write:
             refusal = await http.post("acl/login", json={"BearerToken": signed()})
         assert "already has" in refusal.text
         write.assert_not_called()  # No quota limits these writes.
@@ -268,7 +268,7 @@ async def test_missing_keys_are_a_problem_before_any_login(
 
     assert "No such file" in (await administer(node, "trust", rule=rule)).keys_failure
     assert login_problems(node) == ["error"]
-    node.registry.workload_logins.issuers._issuers.clear()  # Other nodes start without an issuer.
+    node.features.workload_logins.issuers._issuers.clear()  # Other nodes start without an issuer.
     await until(lambda: login_problems(node) == ["error"], 30)
 
     await asyncio.to_thread(file.write_text, jwks(KEY))
@@ -337,7 +337,7 @@ async def test_logins_that_wait_for_keys_are_throttled(
     monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
     await administer(node, "trust", rule=rule)
     monkeypatch.setattr(issuers, "RETRY_NS", 0)  # Each unknown key then waits for a fetch.
-    verify, forged = node.registry.workload_logins.issuers.verify, signed(OTHER_KEY)
+    verify, forged = node.features.workload_logins.issuers.verify, signed(OTHER_KEY)
     for _ in range(3):
         await verify(signed(), "sender")
 

@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from tests.unit.server.api.rest.world import until
+from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import Check
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import runner as runner_module
@@ -54,16 +55,19 @@ class World:
         self.node = node
         self.here = Network()
         self.there = Network()
-        self.runner = CheckRunner(node, cast("Any", self.here))
-        self.other = PeerProbes(node, cast("Any", self.there), files=1_024)
+        self.runner = CheckRunner(node, self, cast("Any", self.here))
+        self.other = PeerProbes(node, self, cast("Any", self.there), files=1_024)
         self.is_cut_off = False
 
     @property
     def peers(self) -> "World":
         return self
 
-    async def call(self, name: str, method: str, body: bytes, within_s: float) -> bytes:
-        return await self.other.serve(0, body)
+    def channel(self, method: str, on_message: object) -> Any:
+        return self
+
+    async def call(self, name: str, body: bytes, within_s: float) -> bytes:
+        return await self.other._serve(body)
 
     def add_member(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(self.runner._peer_probes, "_node", self)
@@ -90,7 +94,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     world.runner.start()
     try:
         await registry.register(Instance("orders", "o-1", "192.0.2.1", 80), ttl_ms=0)
-        await registry.put_check("orders", "o-1", CHECK)
+        await registry.write([PutCheck("orders", "o-1", "", CHECK, "", "")])
         await until(lambda: world.runner.mine == 1)
         await until(lambda: world.runner._roster.entries[KEY].state.status == "passing")
         yield world

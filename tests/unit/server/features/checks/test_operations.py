@@ -23,49 +23,51 @@ async def test_a_check_is_put_reported_shown_and_dropped(world: World) -> None:
     registry = world.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
 
-    put = await registry.put_check("orders", "o-1", CHECK)
+    put = await world.features.checks.put("orders", "o-1", CHECK)
     assert (
         registry.unfiltered.catalog.checks.revision_of("orders")
         == registry.unfiltered.catalog.checks.revision
         == put
     )
     assert registry.unfiltered.record("orders", "o-1").health == "critical"
-    await registry.report_check("orders", "o-1", "http", "passing", "200 OK")
+    await world.features.checks.report("orders", "o-1", "http", "passing", "200 OK")
 
     (state,) = registry.unfiltered.catalog.checks.own(("orders", "o-1"))
     assert (state.check, state.status, state.output) == (CHECK, "passing", "200 OK")
     assert registry.unfiltered.record("orders", "o-1").health == "passing"
-    await registry.drop_check("orders", "o-1", "http")
+    await world.features.checks.drop("orders", "o-1", "http")
     assert registry.unfiltered.catalog.checks.own(("orders", "o-1")) == ()
     with pytest.raises(UnknownCheck):
-        await registry.drop_check("orders", "o-1", "http")
+        await world.features.checks.drop("orders", "o-1", "http")
     with pytest.raises(UnknownInstance):
-        await registry.put_check("orders", "o-2", CHECK)
+        await world.features.checks.put("orders", "o-2", CHECK)
 
 
 async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
     registry = world.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080, node="m-1"), ttl_ms=0)
 
-    put = await registry.put_node(NodeEntry("m-1", "10.0.0.1"))
+    put = await world.features.checks.put_node(NodeEntry("m-1", "10.0.0.1"))
     assert registry.unfiltered.catalog.nodes.entries == {
         "m-1": NodeEntry("m-1", "10.0.0.1", revision=put)
     }
     assert registry.unfiltered.catalog.nodes.revision == put
-    await registry.put_check("", "", Check("disk", kind="manual"), node="m-1", status="warning")
+    await world.features.checks.put(
+        "", "", Check("disk", kind="manual"), node="m-1", status="warning"
+    )
     assert registry.unfiltered.record("orders", "o-1").health == "warning"
-    await registry.report_check("", "", "disk", "critical", "full", node="m-1")
+    await world.features.checks.report("", "", "disk", "critical", "full", node="m-1")
     assert [state.output for state in registry.unfiltered.catalog.checks.of_node("m-1")] == ["full"]
     assert registry.unfiltered.catalog.nodes.on("m-1") == [("orders", "o-1")]
 
-    await registry.drop_node("m-1")
+    await world.features.checks.drop_node("m-1")
     assert (
         list(registry.unfiltered.catalog.nodes.entries),
         registry.unfiltered.catalog.checks.of_node("m-1"),
     ) == ([], ())
     assert registry.unfiltered.record("orders", "o-1").health == "passing"
     with pytest.raises(UnknownNode):
-        await registry.drop_node("m-1")
+        await world.features.checks.drop_node("m-1")
 
 
 async def test_listener_is_notified_of_every_check_change_including_output(
@@ -79,15 +81,15 @@ async def test_listener_is_notified_of_every_check_change_including_output(
         received.append((revision, list(services)))
 
     stop = registry.unfiltered.on_checks(listen)
-    put = await registry.put_check("orders", "o-1", CHECK, status="passing")
-    reported = await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
-    await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
-    entry = await registry.put_node(NodeEntry("m-1"))
+    put = await world.features.checks.put("orders", "o-1", CHECK, status="passing")
+    reported = await world.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
+    await world.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
+    entry = await world.features.checks.put_node(NodeEntry("m-1"))
     assert received == [(put, ["orders"]), (reported, ["orders"]), (entry, [""])]
     assert registry.unfiltered.record("orders", "o-1").revision < put, "it was passing all the time"
 
     stop()
-    await registry.report_check("orders", "o-1", "http", "critical")
+    await world.features.checks.report("orders", "o-1", "http", "critical")
     assert len(received) == 3
 
 
@@ -143,4 +145,4 @@ def test_a_check_within_the_limits_passes(check: Check) -> None:
 async def test_a_check_of_both_or_of_none_is_refused_at_the_api(world: World) -> None:
     for owner, node in ((("orders", "o-1"), "m-1"), (("", ""), "")):
         with pytest.raises(Invalid):
-            await world.registry.put_check(*owner, CHECK, node=node)
+            await world.features.checks.put(*owner, CHECK, node=node)

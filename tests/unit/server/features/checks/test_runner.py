@@ -15,8 +15,10 @@ from tests.unit.server.features.checks.servers import hangs, ok, target
 from waypost._protocol.commands import Command, OpenLockSession, PutCheck
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime import scheduler
@@ -29,6 +31,7 @@ class World:
     def __init__(self, node: Node, runner: CheckRunner, dialer: Dialer) -> None:
         self.node = node
         self.registry = NodeRegistry(node)
+        self.checks = CheckOperations(self.registry, runner, dialer.allowed)
         self.runner = runner
         self.dialer = dialer
 
@@ -37,7 +40,7 @@ class World:
         await self.registry.register(instance, ttl_ms=0)
 
     async def put(self, check: Check, instance_id: str = "o-1", **options: Any) -> None:
-        await self.registry.put_check("orders", instance_id, check, **options)
+        await self.checks.put("orders", instance_id, check, **options)
 
     def state(self, instance_id: str = "o-1") -> CheckState:
         return self.registry.unfiltered.catalog.checks.own(("orders", instance_id))[0]
@@ -64,7 +67,7 @@ class World:
 async def world() -> AsyncIterator[World]:
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     dialer = Dialer()
-    runner = CheckRunner(node, Probes(dialer), slots=(20, 4))
+    runner = CheckRunner(node, NoPeers(), Probes(dialer), slots=(20, 4))
     runner.start()
     try:
         yield World(node, runner, dialer)
@@ -200,7 +203,7 @@ async def test_a_ttl_check_is_critical_once_nothing_was_reported_for_so_long(
     await until(lambda: world.runner.mine == 1)
     revision = world.node.revision
     while time.monotonic() - began < 1.0:
-        await world.registry.report_check("orders", "o-1", "ttl", "passing")
+        await world.checks.report("orders", "o-1", "ttl", "passing")
         await asyncio.sleep(0.05)
     assert world.record().health == "passing"
     assert world.node.revision == revision, "a report that says nothing new is no entry"
@@ -208,7 +211,7 @@ async def test_a_ttl_check_is_critical_once_nothing_was_reported_for_so_long(
     took_s = await world.until(lambda: world.record().health == "critical")
     assert 0.2 < took_s < 1.0
     assert "TTL expired" in world.state().output
-    await world.registry.report_check("orders", "o-1", "ttl", "passing")
+    await world.checks.report("orders", "o-1", "ttl", "passing")
     assert world.record().health == "passing"
     await world.until(lambda: world.record().health == "critical")
 
@@ -227,7 +230,7 @@ async def test_ttl_checks_that_fall_silent_together_keep_their_service_usable(wo
     assert [world.record(name).health for name in names] == ["passing"] * 3 + ["critical"]
     assert world.node.catalog.lock_sessions.find("lock") is None
 
-    await world.registry.report_check("orders", "o-1", "ttl", "critical", "out of memory")
+    await world.checks.report("orders", "o-1", "ttl", "critical", "out of memory")
     await until(lambda: "o-1" not in (world.node.catalog.service("orders") or ()))
     assert pause.instances_kept == 3
 
@@ -281,7 +284,7 @@ async def test_a_report_through_the_log_keeps_a_ttl_check_alive_too(world: World
     number = 0
     while time.monotonic() - began < 1.0:
         number += 1
-        await world.registry.report_check("orders", "o-1", "ttl", "passing", str(number))
+        await world.checks.report("orders", "o-1", "ttl", "passing", str(number))
         await asyncio.sleep(0.05)
     assert world.record().health == "passing"
 
@@ -296,7 +299,7 @@ async def test_an_alias_is_as_its_target_is(world: World) -> None:
     await world.until(lambda: world.record().health == "critical")
     assert world.state().output == "Instance orders/o-2 is critical."
     await world.registry.deregister("orders", "o-2")
-    await world.registry.report_check("orders", "o-1", "a", "passing", "")
+    await world.checks.report("orders", "o-1", "a", "passing", "")
     await world.until(lambda: world.state().output == "Instance orders/o-2 is not registered.")
 
 
@@ -363,7 +366,7 @@ async def test_a_check_that_is_critical_is_looked_at_when_it_is_registered_again
             await world.put(check)
             await world.until(lambda: world.record().health == "passing")
             world.runner._scan()  # the roster now says "passing", until its next scan
-            await world.registry.report_check("orders", "o-1", "http", "critical", "killed")
+            await world.checks.report("orders", "o-1", "http", "critical", "killed")
             requests = there.request_count
             await world.put(check)
             await world.until(lambda: world.record().health == "passing")
@@ -396,7 +399,7 @@ async def test_an_instance_whose_check_stays_critical_is_deregistered(world: Wor
     check = Check("m", kind="manual", deregister_after_ms=1_000)
     await world.put(check, "o-1", status="critical")
     await world.put(check, "o-2", status="critical")
-    await world.registry.report_check("orders", "o-2", "m", "passing")
+    await world.checks.report("orders", "o-2", "m", "passing")
 
     took_s = await world.until(lambda: "o-1" not in (world.node.catalog.service("orders") or {}))
 
@@ -412,7 +415,7 @@ async def test_a_check_that_is_gone_or_another_is_looked_at_no_more(world: World
         await world.put(http(second.port, interval_ms=1_000))
         await world.until(lambda: world.record().health == "critical")
         request = first.request_count
-        await world.registry.drop_check("orders", "o-1", "http")
+        await world.checks.drop("orders", "o-1", "http")
         await until(lambda: world.runner.mine == 0)
         assert first.request_count == request
         assert world.record().health == "passing"
@@ -421,7 +424,7 @@ async def test_a_check_that_is_gone_or_another_is_looked_at_no_more(world: World
 async def test_a_check_of_a_node_is_looked_at_like_any_other(world: World) -> None:
     await world.register(node="m-1")
     async with target(ok(b"full", "503 Oh")) as there:
-        await world.registry.put_check("", "", http(there.port), node="m-1")
+        await world.checks.put("", "", http(there.port), node="m-1")
         await world.until(
             lambda: world.registry.unfiltered.catalog.checks.of_node("m-1")[0].output != ""
         )

@@ -13,7 +13,7 @@ from statistics import NormalDist
 
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import BUCKETS, REPORT_S, Counts, upper_bound_s
-from waypost._server.features.traffic.progress import Progress, at_step
+from waypost._server.features.traffic.rollouts.progress import Progress, at_step
 
 OLD, NEW = "2.14", "2.15"
 MEDIAN_S, SIGMA, SPEED_SPREAD = 0.02, 0.5, 0.1

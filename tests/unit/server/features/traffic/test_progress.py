@@ -19,8 +19,8 @@ from tests.unit.server.features.traffic.simulation import (
 )
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import Counts, bucket_of
-from waypost._server.features.traffic.comparison import IDENTITIES_MAX
-from waypost._server.features.traffic.progress import Progress, in_state
+from waypost._server.features.traffic.rollouts.comparison import IDENTITIES_MAX
+from waypost._server.features.traffic.rollouts.progress import Progress, in_state
 
 FAST = bucket_of(1_000_000)
 

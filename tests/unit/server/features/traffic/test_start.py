@@ -13,4 +13,4 @@ async def test_node_without_traffic_reports_starts_no_rollout() -> None:
         await server.registry.register(Instance("web", "w", "127.1.0.1", 9, version="1"), ttl_ms=0)
 
         with pytest.raises(Rejected, match="--no-traffic"):
-            await server.registry.rollouts.handle(RolloutRequest("web", "start", "2"))
+            await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))

@@ -6,6 +6,7 @@ import random
 import re
 from collections.abc import Mapping
 from typing import Any, cast
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -45,6 +46,7 @@ class Lab:
             lambda: cast("Any", self),
             lambda: round(self.now_s * 1e9),
             lambda: round((EPOCH_S + self.now_s) * 1000),
+            Mock(),
             is_collected=True,
         )
 

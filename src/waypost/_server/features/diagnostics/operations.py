@@ -24,21 +24,29 @@ from waypost._server.catalog.permissions import may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
 from waypost._server.features.diagnostics.failures import FAILING, failures_of
+from waypost._server.features.diagnostics.node_metrics import metrics_of_services
 from waypost._server.features.diagnostics.node_reports import (
     DETAILS,
     NodeDetails,
     NodeReport,
-    gather_reports,
+    NodeReports,
+    missing_services,
 )
 from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
+from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
-from waypost._server.features.traffic.views import consumer_traffic, service_traffic, traffic_list
+from waypost._server.features.traffic.views import (
+    consumer_traffic,
+    service_traffic,
+    traffic_list,
+    traffic_metrics,
+)
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
-from waypost._server.registry.node import Node
-from waypost._server.registry.views.interface import ReadView
+from waypost._server.registry.metrics import Metric
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import Query, Revision
 
@@ -87,10 +95,13 @@ def _may_inspect(service: str) -> bool:
 
 
 class Diagnostics:
-    def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
-        """Initialize the object. ``visible`` returns the read view for the current principal."""
-        self._node = node
-        self._visible = visible
+    """The diagnostic queries that all APIs share."""
+
+    def __init__(self, registry: NodeRegistry, reports: NodeReports, traffic: Traffic) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._reports = reports
+        self._traffic = traffic
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
         """The most recent query, and whether each service matched that query.
 
@@ -99,7 +110,7 @@ class Diagnostics:
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         self._require(request.service)
-        catalog, shows = self._node.catalog, self._visible().catalog.shows
+        catalog, shows = self._node.catalog, self._registry.visible().catalog.shows
         page = await past.changes_of(catalog.history, request, shows, _may_inspect)
         return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
 
@@ -115,7 +126,7 @@ class Diagnostics:
             PastChanges([]),
             catalog.rule_history,
             wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
-            self._visible().catalog.shows,
+            self._registry.visible().catalog.shows,
             _may_inspect,
         )
         return Releases(await deployments_of(catalog, service, since_ms), page.splits)
@@ -139,7 +150,7 @@ class Diagnostics:
         Only services whose name contains ``name`` and that have an instance matching ``query`` are
         included. The first ``offset`` services are skipped.
         """
-        reports = await gather_reports(self._node, "state")
+        reports = await self._reports.gather("state")
         missing = {each for report in reports for each in report.missing}
         services = await self.worst_first(missing, name, query, order) if limit else []
         down = sum(not each.pickable for each in services)
@@ -154,7 +165,7 @@ class Diagnostics:
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
         listed = services[offset : offset + limit]
         failures = await self._first_failures(listed)
-        routing = self._visible().catalog.routing
+        routing = self._registry.visible().catalog.routing
         splits = {
             each.service: split_of(each.service, rule)
             async for each in cooperatively(listed)
@@ -173,11 +184,11 @@ class Diagnostics:
             failures,
             splits,
             with_bad_calls,
-            self._node.traffic.is_collected,
+            self._traffic.is_collected,
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
-        summary = self._node.traffic.store.summary
+        summary = self._traffic.store.summary
         return [
             msgspec.structs.replace(each, traffic=traffic)
             if (traffic := summary(each.service))
@@ -186,7 +197,7 @@ class Diagnostics:
         ]
 
     async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
-        catalog, failures = self._visible().catalog, dict[str, Failure]()
+        catalog, failures = self._registry.visible().catalog, dict[str, Failure]()
         async for each in cooperatively(services):
             if not FAILING.isdisjoint(each.by_health):
                 async with aclosing(failures_of(catalog, each.service)) as found:
@@ -197,7 +208,7 @@ class Diagnostics:
     async def worst_first(
         self, missing: set[str], name: str = "", query: Query | None = None, order: str = "health"
     ) -> list[ServiceHealth]:
-        catalog, part = self._visible().catalog, name.lower()
+        catalog, part = self._registry.visible().catalog, name.lower()
         known = dict.fromkeys([*filter(catalog.shows, sorted(missing)), *catalog.service_names()])
         names = [each for each in known if part in each]
         if query is not None:
@@ -210,6 +221,12 @@ class Diagnostics:
         found = [await health(each) async for each in cooperatively(names)]
         ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
         return [each async for each in cooperatively(ranked)]
+
+    async def service_metrics(self) -> list[Metric]:
+        """Return the metrics of the services that the principal may resolve."""
+        services = await self.worst_first(set(missing_services(self._node)))
+        traffic = await traffic_metrics(self._traffic, self._registry.visible().catalog.shows)
+        return metrics_of_services(services) + traffic
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows
@@ -255,7 +272,7 @@ class Diagnostics:
     async def cluster(self, offset: int, limit: int) -> ClusterReport:
         """Return the details of every node, and one page of the agents."""
         require_request(wire.CLUSTER, "view the cluster")
-        reports = await gather_reports(self._node, "state", DETAILS)
+        reports = await self._reports.gather("state", DETAILS)
         agents = await agents_of(self._node)
         return ClusterReport(
             self._members(reports),
@@ -267,7 +284,7 @@ class Diagnostics:
 
     async def consensus(self) -> ConsensusReport:
         require_request(wire.CLUSTER, "view consensus events")
-        reports = await gather_reports(self._node, "agreement")
+        reports = await self._reports.gather("agreement")
         events = [event for report in reports for event in report.events]
         return ConsensusReport(
             self._members(reports), sorted(events, key=lambda event: event.time_ms)
@@ -275,9 +292,9 @@ class Diagnostics:
 
     async def graph(self) -> Graph:
         """Return the dependency graph of the services that the principal may inspect."""
-        counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
+        counts, shows = Counter[tuple[str, str]](), self._registry.visible().catalog.shows
         shown_as = self._consumer_names()
-        for report in await gather_reports(self._node, "dependencies"):
+        for report in await self._reports.gather("dependencies"):
             for each in report.dependencies:
                 if _may_inspect(each.service):
                     counts[shown_as(each.consumer), each.service] += each.processes
@@ -287,7 +304,7 @@ class Diagnostics:
         ]
         figures: dict[tuple[str, str], TrafficFigures] = {}
         async for service in cooperatively({service for _, service in counts}):
-            if window := self._node.traffic.store.window(service):
+            if window := self._traffic.store.window(service):
                 for row in await consumer_traffic(window, shown_as):
                     figures[row.consumer, service] = row.current
         edges = [Dependency(*pair, n, figures.get(pair)) for pair, n in sorted(counts.items())]
@@ -295,27 +312,27 @@ class Diagnostics:
 
     def _consumer_names(self) -> Callable[[str], str]:
         """Return a function that hides the names of consumers that the principal may not see."""
-        shows = self._visible().catalog.shows
+        shows = self._registry.visible().catalog.shows
         return lambda consumer: consumer if shows(consumer) else "?"
 
     async def traffic(self) -> TrafficList:
         """Return the current traffic of the services that the principal may resolve."""
         self._require("")
-        return await traffic_list(self._node.traffic, self._visible().catalog.shows)
+        return await traffic_list(self._traffic, self._registry.visible().catalog.shows)
 
     async def service_traffic(self, service: str) -> ServiceTraffic:
         """Return the traffic of a service. Its consumers are shown as in ``graph``."""
         self._node.admit("list")
         require_request(wire.RESOLVE, "view the traffic of", service)
         shown_as = self._consumer_names() if _may_inspect(service) else None
-        return await service_traffic(self._node.traffic, service, shown_as)
+        return await service_traffic(self._traffic, service, shown_as)
 
     async def calls(self, service: str) -> SampledCalls:
         if not _may_inspect(service):
             require_request(wire.CLUSTER, "view the calls to", service)
         reports, shows = (
-            await gather_reports(self._node, "calls", service),
-            self._visible().catalog.shows,
+            await self._reports.gather("calls", service),
+            self._registry.visible().catalog.shows,
         )
         calls = [
             call if shows(call.consumer) else msgspec.structs.replace(call, consumer="?")

@@ -7,7 +7,7 @@ on the rule's revision, so it cannot undo an operator's request or the write of 
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextvars import Context
 from typing import Final
 
@@ -16,12 +16,14 @@ from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import Counts
 from waypost._server.catalog.rows import by_version, unpack
-from waypost._server.features.traffic.progress import Progress, status_of
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.progress import Progress, status_of
+from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import WaypostError
-from waypost.model import Revision, ServiceName, is_resolvable
+from waypost.model import ServiceName, is_resolvable
 
 log = logging.getLogger("waypost.server")
 
@@ -32,16 +34,14 @@ DECIDE_NS: Final = 1_000_000_000
 class RolloutController:
     """Evaluates the active rollouts on one node."""
 
-    def __init__(
-        self, node: Node, write: Callable[[ServiceName, RoutingRule, Revision], Awaitable[object]]
-    ) -> None:
-        self._node, self._write = node, write
+    def __init__(self, node: Node, routing: RoutingOperations, traffic: Traffic) -> None:
+        self._node, self._routing = node, routing
         self._active: dict[ServiceName, Progress] = {}
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being made."""
         node.on_tick.append(self._tick)
-        node.traffic.on_counts.append(self._add)
+        traffic.on_counts.append(self._add)
 
     @property
     def now_ms(self) -> int:
@@ -107,7 +107,7 @@ class RolloutController:
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
         assert rule.rollout is not None
         try:
-            await self._write(service, rule, rule.revision)
+            await self._routing.write(service, rule, rule.revision)
         except WaypostError as error:  # The next decision is made on the current rule.
             log.warning("Cannot update the rollout of %s: %s", service, error)
         else:

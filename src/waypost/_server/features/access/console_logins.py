@@ -17,8 +17,7 @@ import msgspec
 from waypost._protocol.commands import LogOut
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.versions import V3
-from waypost._server.features.checks.checks import Write
-from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import Revision
 
@@ -41,9 +40,9 @@ class Login(msgspec.Struct, frozen=True, gc=False):
 class Logins:
     """The console sessions that a node accepts."""
 
-    def __init__(self, node: Node, write: Write) -> None:
-        self._node = node
-        self._write = write
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
 
     @property
     def cluster(self) -> str:
@@ -58,7 +57,7 @@ class Logins:
     @property
     def https_port(self) -> int:
         """The port on which other machines can log in, or 0 if there is none."""
-        return self._node.ports.get("https", 0)
+        return self._registry.port_of("https")
 
     @property
     def are_supported(self) -> bool:
@@ -91,7 +90,7 @@ class Logins:
 
     async def end(self, login: Login) -> Revision:
         """End a session on every node."""
-        done = await self._write([LogOut(login.name, login.ends_ms, login.nonce)])
+        done = await self._registry.write([LogOut(login.name, login.ends_ms, login.nonce)])
         unwrap(done.outcomes[0])
         return done.revision
 

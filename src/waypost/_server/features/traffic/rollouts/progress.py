@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, upper_bound_s
-from waypost._server.features.traffic.comparison import Comparison, Finding, total_of
+from waypost._server.features.traffic.rollouts.comparison import Comparison, Finding, total_of
 
 CALLS_MIN: Final = 50
 """The number of calls that the new version must serve without an error in each step.

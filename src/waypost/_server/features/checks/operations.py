@@ -1,18 +1,17 @@
-"""Operations on health checks and catalog nodes, which ``NodeRegistry`` exposes to all APIs.
+"""Operations on health checks and catalog nodes.
 
 Commands are validated here as well, because some APIs do not validate them. ``ReadView.on_checks``
 reports every change to a check, even a change of its output alone. A watch reports only the
 resulting changes to instances.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from typing import Literal
 
 from msgspec import structs
 
 from waypost._protocol.commands import (
     CheckCommand,
-    Command,
     DropCheck,
     DropNode,
     PutCheck,
@@ -32,21 +31,32 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
-from waypost._protocol.wire import Outcomes
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
-from waypost._server.registry.node import Node
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, Principal, require
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.model import InstanceId, Revision, ServiceName
 
-Write = Callable[[list[Command]], Awaitable[Outcomes]]
-
 
 class CheckOperations:
-    def __init__(self, node: Node, write: Write, allowed: AllowedAddresses) -> None:
-        self._node = node
-        self._write = write
+    """The operations on health checks and catalog nodes that all APIs share."""
+
+    def __init__(
+        self, registry: NodeRegistry, runner: CheckRunner, allowed: AllowedAddresses
+    ) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._runner = runner
         self._allowed = allowed
+
+    @property
+    def scripts_on(self) -> str:
+        """This node's name if the current principal may register script checks, otherwise empty."""
+        principal = PRINCIPAL.get()
+        is_by_socket = principal is not None and principal.protocol == SOCKET
+        is_trusted = is_by_socket or self._node.catalog.mode == "open"
+        return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
     def checks_from(
         self, client: str, checks: Iterable[Check], principal: Principal | None = None
@@ -64,7 +74,7 @@ class CheckOperations:
             for check in checks
         )
 
-    async def put_check(
+    async def put(
         self,
         service: ServiceName,
         instance_id: InstanceId,
@@ -83,13 +93,11 @@ class CheckOperations:
             PutCheck(service, instance_id, node, check, status, cut_output(output))
         )
 
-    async def drop_check(
-        self, service: ServiceName, instance_id: InstanceId, check_id: str
-    ) -> Revision:
+    async def drop(self, service: ServiceName, instance_id: InstanceId, check_id: str) -> Revision:
         """Remove a check from an instance."""
         return await self._one(DropCheck(service, instance_id, "", check_id))
 
-    async def report_check(
+    async def report(
         self,
         service: ServiceName,
         instance_id: InstanceId,
@@ -108,14 +116,12 @@ class CheckOperations:
         command = ReportCheck(service, instance_id, node, check_id, status, output)
         require(command)
         await self._node.freshness.require_majority()
-        local_checks = self._node.observers.check_events.local_checks
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (
             state is not None
             and state.check.kind == "ttl"
             and (state.status, state.output) == (status, output)
-            and local_checks is not None
-            and await local_checks.renew_ttl(state)
+            and await self._runner.renew_ttl(state)
         ):
             return self._node.revision
         return await self._one(command)
@@ -130,7 +136,7 @@ class CheckOperations:
 
     async def _one(self, command: CheckCommand) -> Revision:
         validate_check_command(command)
-        done = await self._write([command])
+        done = await self._registry.write([command])
         unwrap(done.outcomes[0])
         return done.revision
 

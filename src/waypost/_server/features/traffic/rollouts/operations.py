@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._server.features.traffic.controller import RolloutController
-from waypost._server.features.traffic.progress import at_step, in_state
+from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.progress import at_step, in_state
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.auth.principals import is_allowed, require
 from waypost._server.registry.node import Node
@@ -32,9 +32,11 @@ _ATTEMPTS: Final = 3
 class RolloutOperations:
     """The operations on rollouts that all APIs share."""
 
-    def __init__(self, node: Node, routing: RoutingOperations) -> None:
+    def __init__(
+        self, node: Node, routing: RoutingOperations, controller: RolloutController
+    ) -> None:
         self._node, self._routing = node, routing
-        self._controller = RolloutController(node, routing.write)
+        self._controller = controller
 
     async def handle(self, request: RolloutRequest) -> RolloutStatus:
         """Perform an action, and return the status of the service's rollout afterward.

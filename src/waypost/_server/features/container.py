@@ -1,0 +1,43 @@
+"""The features of one node, as the APIs receive them."""
+
+import msgspec
+
+from waypost._server.features.access.console_logins import Logins
+from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.workload_logins import WorkloadLogins
+from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.checks.operations import CheckOperations
+from waypost._server.features.checks.reachability import Reachability
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.features.diagnostics.operations import Diagnostics
+from waypost._server.features.keys import KeyOperations
+from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.traffic.load_rounds import LoadRounds
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.operations import RolloutOperations
+from waypost._server.features.traffic.routing import RoutingOperations
+from waypost._server.registry.operations.services import NodeRegistry
+
+
+class Features(msgspec.Struct, frozen=True, kw_only=True):
+    """The registry and the features on top of it. ``app.build_features`` creates this object."""
+
+    registry: NodeRegistry
+
+    checks: CheckOperations
+    check_runner: CheckRunner
+    agents: AgentOperations
+    reachability: Reachability
+
+    identities: IdentityOperations
+    logins: Logins
+    workload_logins: WorkloadLogins
+
+    routing: RoutingOperations
+    rollouts: RolloutOperations
+    traffic: Traffic
+    load_rounds: LoadRounds
+
+    diagnostics: Diagnostics
+    keys: KeyOperations
+    overrides: OverrideOperations

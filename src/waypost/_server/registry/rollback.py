@@ -1,0 +1,45 @@
+"""Detect that the log was rolled back, from the revisions that clients have seen."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from waypost._protocol.problems import NodeProblem
+from waypost._server.registry.node import Node
+from waypost.model import Revision
+
+REPORTED_NS: Final = 15 * 60 * 1_000_000_000
+"""How long a rollback is reported, which is long enough for an alert to reach an operator."""
+
+
+class RollbackDetector:
+    """Reports a client that has seen a revision which the cluster has not reached.
+
+    Clients are not trusted, so the problem is only a warning.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.unconfirmed: tuple[Revision, int] | None = None
+        """A client's revision that this node had not reached, and the time of the report."""
+        self._reported_until_ns = 0
+
+    def note_client_revision(self, revision: Revision) -> None:
+        """Record a revision that a client has seen."""
+        if revision > self._node.catalog.revision and self.unconfirmed is None:
+            self.unconfirmed = revision, self._node.clock()
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield a warning if the node has caught up since a report, but lacks its revision."""
+        node, now_ns = self._node, self._node.clock()
+        if self.unconfirmed is not None:
+            revision, at_ns = self.unconfirmed
+            if at_ns < now_ns - (node.age_ms + 1) * 1_000_000:
+                self.unconfirmed = None
+                if revision > node.revision:
+                    self._reported_until_ns = now_ns + REPORTED_NS
+        if now_ns < self._reported_until_ns and node.engine.status.engine == "etcd":
+            message = (
+                "A client has seen a later revision than etcd contains. If etcd's data was rolled "
+                "back, stop all nodes and follow the restore procedure in docs/how-to/etcd.md."
+            )
+            yield NodeProblem("EtcdFailing", "warning", message, "rollback")
