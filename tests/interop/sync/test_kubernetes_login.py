@@ -11,7 +11,7 @@ import waypost
 from tests.interop.sync.servers import WAYPOST, Kubernetes
 from tests.support.secured import administer, allow, connection_string_for
 from tests.unit.server.agent.running import running
-from tests.unit.server.api.native.world import until
+from tests.unit.server.api.rest.world import until
 from waypost._client.admin import read_status
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig

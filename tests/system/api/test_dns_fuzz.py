@@ -7,14 +7,14 @@ from dnslib import DNSRecord
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.unit.server.api.dns.world import DnsApi, instance
+from tests.unit.server.api.dns.fakes import DnsApi, instance
 from waypost._server.api.dns.message import Bad, Question, read_query
 
 API = DnsApi()
-API.known.put(instance("web", "a", "10.0.0.1"))
-API.known.put(instance("web", "b", "::1"))
-API.known.put(instance("ext", "a", "one.example"))
-API.known.nodes["n"] = ["10.0.0.1"]
+API.catalog.put(instance("web", "a", "10.0.0.1"))
+API.catalog.put(instance("web", "b", "::1"))
+API.catalog.put(instance("ext", "a", "one.example"))
+API.catalog.nodes["n"] = ["10.0.0.1"]
 
 LABEL = st.sampled_from(
     [
@@ -24,7 +24,7 @@ LABEL = st.sampled_from(
     ]
 )
 NAME = st.lists(LABEL, max_size=8).map(
-    lambda labels: b"".join(bytes([len(one)]) + one for one in labels) + b"\x00"
+    lambda labels: b"".join(bytes([len(label)]) + label for label in labels) + b"\x00"
 )
 HEADERS = st.tuples(
     st.integers(0, 65_535),
@@ -47,11 +47,11 @@ EXTRA = st.sampled_from(
         b"\x00\x00\x29\xff\xff\x00\x00\x00\x00\xff\xff",
     ]
 )
-WHOLE = st.tuples(HEADERS, NAME, KINDS, EXTRA, st.binary(max_size=4)).map(b"".join)
+QUERIES = st.tuples(HEADERS, NAME, KINDS, EXTRA, st.binary(max_size=4)).map(b"".join)
 
 
 def readable(reply: bytes) -> bytes:
-    """With letters in the question's name for what is none: the other library reads UTF-8 only."""
+    """Replace the non-ASCII bytes in the question's name, because dnslib only decodes UTF-8."""
     shown = bytearray(reply)
     at = 12
     while reply[4:6] == b"\x00\x01" and shown[at]:
@@ -83,18 +83,18 @@ def check(data: bytes) -> None:
 @example(b"\x00" * 12)
 @example(struct.pack("!HHHHHH", 1, 0, 1, 0, 0, 0) + b"\xc0\x0c\x00\x01\x00\x01")
 @example(struct.pack("!HHHHHH", 1, 0, 1, 0, 0, 0) + b"\x3f" * 300)
-def test_any_bytes_are_answered_or_dropped(data: bytes) -> None:
+def test_arbitrary_bytes_are_answered_or_dropped(data: bytes) -> None:
     check(data)
 
 
 @settings(max_examples=600)
-@given(WHOLE)
-def test_anything_like_a_query_is_answered_or_dropped(data: bytes) -> None:
+@given(QUERIES)
+def test_query_like_input_is_answered_or_dropped(data: bytes) -> None:
     check(data)
 
 
-@given(WHOLE, st.integers(0, 2**32))
-def test_a_query_that_is_damaged_on_its_way_is_answered_or_dropped(data: bytes, seed: int) -> None:
+@given(QUERIES, st.integers(0, 2**32))
+def test_corrupted_query_is_answered_or_dropped(data: bytes, seed: int) -> None:
     rng = random.Random(seed)
     damaged = bytearray(data)
     for _ in range(rng.randrange(1, 4)):
@@ -103,12 +103,12 @@ def test_a_query_that_is_damaged_on_its_way_is_answered_or_dropped(data: bytes, 
 
 
 @given(st.lists(st.binary(min_size=1, max_size=63), max_size=6))
-def test_every_name_is_read_as_another_library_wrote_it(labels: list[bytes]) -> None:
-    name = b"".join(bytes([len(one)]) + one for one in labels) + b"\x00"
+def test_name_is_parsed_into_lowercase_labels(labels: list[bytes]) -> None:
+    name = b"".join(bytes([len(label)]) + label for label in labels) + b"\x00"
     query = read_query(struct.pack("!HHHHHH", 1, 0, 1, 0, 0, 0) + name + b"\x00\x01\x00\x01")
 
     if len(name) > 255:
         assert isinstance(query, Bad)
     else:
         assert isinstance(query, Question)
-        assert query.labels == tuple(one.lower() for one in labels)
+        assert query.labels == tuple(label.lower() for label in labels)

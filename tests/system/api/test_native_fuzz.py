@@ -20,8 +20,9 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import Peer
-from tests.unit.server.api.native.world import World, opened, until
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
 from waypost._protocol.frames import encode_frame
@@ -34,11 +35,11 @@ KINDS = sorted(
 )
 REQUESTS = [kind for kind in KINDS if kind < wire.WELCOME]
 
-# What hostile clients say
+# Hostile input
 
 
 def random_frames(rng: random.Random) -> list[bytes]:
-    """A valid conversation that touches every request."""
+    """Return a valid sequence of frames that includes most kinds of request."""
     service = rng.choice(["orders", "fuzz", "team-a/fuzz"])
     session = f"fuzz-{rng.randrange(4)}"
     instance = Instance(service, f"f-{rng.randrange(8)}", "127.0.0.1", rng.randrange(1, 65_536))
@@ -84,7 +85,7 @@ def random_bytes(rng: random.Random) -> bytes:
 
 
 def mutated(rng: random.Random) -> bytes:
-    """A valid conversation in which something is changed, lost, doubled or cut."""
+    """Return valid frames, of which a few are corrupted, truncated, repeated or reordered."""
     frames = random_frames(rng)
     for _ in range(rng.randrange(1, 4)):
         at = rng.randrange(len(frames))
@@ -111,7 +112,7 @@ def mutated(rng: random.Random) -> bytes:
 
 
 def value(rng: random.Random, depth: int = 0) -> Any:
-    """Any value of MessagePack, those at the limits above all."""
+    """Return a random MessagePack value, with a bias toward boundary values."""
     scalars: list[Callable[[], Any]] = [
         lambda: None,
         lambda: rng.random() < 0.5,
@@ -127,8 +128,8 @@ def value(rng: random.Random, depth: int = 0) -> Any:
     return rng.choice(scalars)()
 
 
-def near(rng: random.Random, body: Any) -> Any:
-    """A valid body in which one field is something else."""
+def with_random_field(rng: random.Random, body: Any) -> Any:
+    """Return a valid body in which one field is replaced by a random value."""
     plain = msgspec.to_builtins(body)
     at = plain
     while isinstance(at, list) and at:
@@ -141,7 +142,7 @@ def near(rng: random.Random, body: Any) -> Any:
 
 
 def odd_bodies(rng: random.Random) -> bytes:
-    """Well-formed frames for every kind, with bodies of any shape."""
+    """Return well-formed frames of any kind, with bodies of any shape."""
     instance = Instance("fuzz", "f-1", "127.0.0.1", 80, 1.0, "z", "v", ("t",), {"k": "v"})
     templates: dict[int, Any] = {
         wire.HELLO: wire.Hello(1, "fuzz"),
@@ -160,19 +161,21 @@ def odd_bodies(rng: random.Random) -> bytes:
         kind = rng.choice(REQUESTS) if rng.random() < 0.9 else rng.randrange(256)
         body = value(rng)
         if kind in templates and rng.random() < 0.7:
-            body = near(rng, templates[kind])
+            body = with_random_field(rng, templates[kind])
         frames.append(encode_frame(kind, rng.choice([0, 7, 2**32 - 1]), wire.encode(body)))
     return b"".join(frames)
 
 
-# How they say it
+# Hostile clients
 
 
-async def play(world: World, seed: float, make_input: Callable[[random.Random], bytes]) -> None:
-    """Say something in pieces, read or do not read, and leave in one way or another."""
+async def run_hostile_client(
+    native: NativeHarness, seed: float, make_input: Callable[[random.Random], bytes]
+) -> None:
+    """Send input in random chunks, possibly read the responses, and close or reset."""
     rng = random.Random(seed)
     data = make_input(rng)
-    peer = await world.connect(hello=False, receive_bytes=rng.choice([0, 4_096]))
+    peer = await native.connect(hello=False, receive_bytes=rng.choice([0, 4_096]))
     at = 0
     while at < len(data):
         step = rng.choice([1, 2, 9, 100, len(data)])
@@ -189,7 +192,7 @@ async def play(world: World, seed: float, make_input: Callable[[random.Random], 
 
 
 async def listen(peer: Peer) -> None:
-    """Read what comes at once; everything must be a frame of the protocol."""
+    """Read the frames that arrive within a short time, and check that they are valid."""
     try:
         async with asyncio.timeout(0.005):
             while True:
@@ -201,32 +204,34 @@ async def listen(peer: Peer) -> None:
         pass
 
 
-async def serve_on(world: World, good: Peer, n: int) -> None:
-    """The well-behaved client is served as if nobody else were there."""
+async def assert_served(native: NativeHarness, good: Peer, n: int) -> None:
+    """Check that the well-behaved client can still write and read."""
     good.is_polite = True
     await good.register("good", f"g-{n % 10}", version=str(n))
     resolved = await good.resolve("good")
     assert {r.instance.id: r.instance.version for r in resolved.records}[f"g-{n % 10}"] == str(n)
 
 
-async def leave_nothing(world: World, good: Peer) -> None:
-    """Every trace of the hostile clients is gone, at the latest with their leases."""
-    await until(lambda: len(world.server.connections) == 1)
-    await until(lambda: len(world.node.observers.watches) == 0)
+async def assert_no_leftovers(native: NativeHarness, good: Peer) -> None:
+    """Check that the node retains nothing for the hostile clients after their leases end."""
+    await wait_until(
+        lambda: len(native.server.connections) == 1, "only the well-behaved client is connected"
+    )
+    await wait_until(lambda: len(native.node.observers.watches) == 0, "all watches are closed")
     for _ in range(10):
-        await world.advance(1)
+        await native.advance(1)
         await good.fence()
-    assert len(world.node.sessions) == 0
-    assert len(world.node.catalog.sessions) == 0
-    assert world.node.replica.waiting_commands == 0
-    assert world.node.replica.waiting_bytes == 0
-    await serve_on(world, good, 0)
-    assert world.loop_errors == []
+    assert len(native.node.sessions) == 0
+    assert len(native.node.catalog.sessions) == 0
+    assert native.node.replica.waiting_commands == 0
+    assert native.node.replica.waiting_bytes == 0
+    await assert_served(native, good, 0)
+    assert native.fatal_errors == []
 
 
 INPUTS: dict[str, Callable[[random.Random], bytes]] = {
     "random bytes": random_bytes,
-    "mutated conversations": mutated,
+    "mutated frames": mutated,
     "odd bodies": odd_bodies,
 }
 
@@ -240,14 +245,14 @@ async def test_hostile_clients_do_not_disturb_other_clients(
     seed: int, make_input: Callable[[random.Random], bytes]
 ) -> None:
     rng = random.Random(seed)
-    async with opened() as world, asyncio.timeout(100):
-        good = await world.connect()
+    async with native_harness() as native:
+        good = await native.connect()
         for n in range(40):
-            hostile = [play(world, rng.random(), make_input) for _ in range(3)]
-            await asyncio.gather(serve_on(world, good, n), *hostile)
-            await world.advance(rng.choice([0.1, 1, 4]), look=True)
+            hostile = [run_hostile_client(native, rng.random(), make_input) for _ in range(3)]
+            await asyncio.gather(assert_served(native, good, n), *hostile)
+            await native.advance(rng.choice([0.1, 1, 4]), check_idle=True)
             await good.fence()
-        await leave_nothing(world, good)
+        await assert_no_leftovers(native, good)
 
 
 RESPONSES = {
@@ -289,11 +294,11 @@ bodies = st.binary(max_size=40) | st.recursive(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([*REQUESTS, wire.WELCOME, 255]), bodies), max_size=12))
-async def test_every_request_has_one_answer_and_it_is_of_its_kind(
+async def test_every_request_gets_one_response_of_its_kind(
     data: list[tuple[int, bytes]],
 ) -> None:
-    async with opened() as world:
-        peer = await world.connect()
+    async with native_harness() as native:
+        peer = await native.connect()
         for n, (kind, body) in enumerate(data, start=1_000):
             peer.raw(encode_frame(kind, n, body))
             received: list[int] = []
@@ -313,22 +318,25 @@ async def test_every_request_has_one_answer_and_it_is_of_its_kind(
 
 
 async def test_hostile_clients_leave_no_memory_behind() -> None:
-    async with opened() as world, asyncio.timeout(100):
-        good = await world.connect()
+    async with native_harness() as native:
+        good = await native.connect()
         sizes: list[int] = []
         objects: list[int] = []
         for _ in range(3):
-            rng = random.Random(3)  # the same each time
+            rng = random.Random(3)  # Every round sends the same input.
             for n in range(30):
-                hostile = [play(world, rng.random(), make_input) for make_input in INPUTS.values()]
-                await asyncio.gather(serve_on(world, good, n), *hostile)
-                await world.advance(1, look=True)
+                hostile = [
+                    run_hostile_client(native, rng.random(), make_input)
+                    for make_input in INPUTS.values()
+                ]
+                await asyncio.gather(assert_served(native, good, n), *hostile)
+                await native.advance(1, check_idle=True)
                 await good.fence()
-            await leave_nothing(world, good)
-            del world.peers[1:]
+            await assert_no_leftovers(native, good)
+            del native.peers[1:]
             gc.collect()
             if not tracemalloc.is_tracing():
-                tracemalloc.start()  # from the second round on: the first filled every cache
+                tracemalloc.start()  # The first round has filled the caches.
             else:
                 sizes.append(tracemalloc.get_traced_memory()[0])
             objects.append(len(gc.get_objects()))

@@ -6,16 +6,10 @@ import re
 import sys
 from pathlib import Path
 
-import pytest
-
+from tests.support.nodes import running_server, secured_config
 from tests.support.paths import ROOT
-from tests.support.ports import free_ports
+from tests.support.ports import free_port
 from tests.support.secured import connection_string_for
-from tests.unit.server.api.mounted import mounted
-from tests.unit.server.api.rest.world import World
-from waypost._server.cluster.startup import NodeConfig
-
-pytestmark = pytest.mark.processes  # The examples run curl.
 
 PAGE = (ROOT / "docs/how-to/http.md").read_text()
 OPEN, SECURED = PAGE.split("## Use a secured registry")
@@ -37,7 +31,7 @@ def pattern_of(expected: str) -> re.Pattern[str]:
 async def run_examples(text: str, directory: Path, **variables: str) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "no_proxy": "*", **variables}
-    (unused_port,) = free_ports(1)
+    unused_port = free_port()
     assert len(examples(text)) > 3
     for command, expected in examples(re.sub(r"\b8000\b", str(unused_port), text)):
         process = await asyncio.create_subprocess_shell(
@@ -47,13 +41,13 @@ async def run_examples(text: str, directory: Path, **variables: str) -> None:
         assert pattern_of(expected).fullmatch(re.sub(r"\s", "", printed)), f"$ {command}\n{printed}"
 
 
-async def test_examples_for_an_open_registry(world: World, tmp_path: Path) -> None:
-    await run_examples(OPEN.replace("localhost:8500", f"{world.host}:{world.port}"), tmp_path)
+async def test_examples_for_an_open_registry(tmp_path: Path) -> None:
+    async with running_server() as server:
+        await run_examples(OPEN.replace("localhost:8500", server.http_address), tmp_path)
 
 
 async def test_examples_for_a_secured_registry(tmp_path: Path) -> None:
-    config = NodeConfig(data_dir=str(tmp_path / "data"), must_be_secured=True)
-    async with mounted(config, https_port=0) as there:
-        port = there.server.addresses["https"].rpartition(":")[2]
+    async with running_server(secured_config(tmp_path / "data"), https_port=0) as server:
+        port = server.addresses["https"].rpartition(":")[2]
         text = SECURED.replace("localhost:8501", f"localhost:{port}")
-        await run_examples(text, tmp_path, WAYPOST=connection_string_for(there.server))
+        await run_examples(text, tmp_path, WAYPOST=connection_string_for(server))

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from msgspec import inspect
 
+from tests.support.native_harness import native_harness
 from tests.support.paths import ROOT
 from tests.system.api.test_native_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.system.docs.runner import blocks_of
-from tests.unit.server.api.native.world import opened
 from waypost import errors, model
 from waypost._protocol import commands, health_checks, rollouts, traffic, wire
 from waypost._protocol.frames import encode_frame
@@ -187,7 +187,7 @@ async def example() -> str:
     """Have the conversation of the page, and write it down as the page does."""
     session = "5f0c8e21b7d94a63"
     written: list[str] = []
-    async with opened() as world:
+    async with native_harness() as world:
         peer = await world.connect(hello=False)
 
         def note(arrow: str, kind: int, frame_id: int, body: bytes) -> None:

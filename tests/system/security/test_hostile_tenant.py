@@ -21,12 +21,12 @@ import msgspec
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
+from tests.support.dns_client import DnsClient
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import payload
 from tests.support.secured import allow, bearer, connected
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
-from tests.unit.server.api.dns.serving import World as Dns
 from tests.unit.server.api.mounted import Mounted
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
@@ -172,7 +172,7 @@ class Attacker(Client):
 
     async def dns(self, _: Any, name: Any) -> bool:
         for kind in ("ANY", "SRV", "PTR"):
-            await Dns(self.server.server).query(name, kind)
+            await DnsClient(self.server.server).query(name, kind)
         return True
 
 
@@ -213,7 +213,7 @@ class Victim(Client):
         for service in node["Services"].values():
             ports = [each["Port"] for each in service.get("TaggedAddresses", {}).values()]
             assert max([service["Weights"]["Warning"], *ports]) < 2**31
-        dns = Dns(self.server.server)
+        dns = DnsClient(self.server.server)
         async with connected(self.server.server, self.token) as peer:
             records = (await peer.resolve("orders")).records
         return {

@@ -8,8 +8,8 @@ import pytest
 from msgspec import inspect
 from msgspec.structs import replace
 
+from tests.support.native_harness import native_harness
 from tests.unit.server.api.mounted import mounted
-from tests.unit.server.api.native.world import opened
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Attach,
@@ -104,7 +104,7 @@ async def test_oversized_commands_are_not_proposed() -> None:
 
 
 async def test_native_api_rejects_oversized_writes_and_queries() -> None:
-    async with opened() as world:
+    async with native_harness() as world:
         peer = await world.connect()
         requests = [
             (wire.WRITE, [DropCheck("a", "a", "", "x" * 5_000)], "check_id"),

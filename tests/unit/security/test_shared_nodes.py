@@ -7,8 +7,8 @@ import httpx2
 import pytest
 from dnslib import DNSRecord
 
+from tests.support.dns_client import DnsClient
 from tests.support.secured import allow, bearer, connected
-from tests.unit.server.api.dns.serving import World
 from tests.unit.server.api.mounted import Mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
@@ -107,7 +107,7 @@ async def test_later_service_does_not_change_the_address_of_a_node(server: Mount
     nodes = {node["Node"]: node["Address"] for node in await billing.get("/v1/catalog/nodes")}
     assert nodes["m1"] == "127.1.0.1"
     assert (await billing.get("/v1/catalog/node/m1"))["Node"]["Address"] == "127.1.0.1"
-    reply: DNSRecord = await World(server.server).query("m1.node.waypost")
+    reply: DNSRecord = await DnsClient(server.server).query("m1.node.waypost")
     assert [str(record.rdata) for record in reply.rr] == ["127.1.0.1"]
     restored = load(dump(server.server.node.catalog))
     assert [restored.nodes.rank("m1", name) for name in ("orders", "billing")] == [0, 1]

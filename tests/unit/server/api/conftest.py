@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 
 
 @pytest.fixture
@@ -13,7 +13,7 @@ def server_options() -> dict[str, Any]:
 
 
 @pytest.fixture
-async def server(server_options: dict[str, Any]) -> AsyncIterator[Mounted]:
-    """Start an in-memory server with all its APIs."""
-    async with mounted(**server_options) as server:
+async def server(server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
+    """Start an in-memory server with the native API and the APIs of the HTTP port."""
+    async with running_server(**server_options) as server:
         yield server

@@ -1,15 +1,41 @@
 """Call an HTTP API without a connection."""
 
+import asyncio
+import json
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
+from tests.support.nodes import LocalServer
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi
 from waypost._server.api.http_server.request import HttpClient, Request, RequestHead
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.listeners import HttpListener
+from waypost._server.runtime import scheduler
+
+
+def mounted_api(server: LocalServer, segment: str) -> Any:
+    """Return the API that serves the paths with this first segment, such as "v1"."""
+    listener: Any = server.listener(HttpListener)
+    return listener.server.dispatcher._mounted[segment]
+
+
+async def count_iterations(server: LocalServer, path: str) -> tuple[Any, int]:
+    """Return the JSON at a path, and the number of event loop iterations that the request took.
+
+    The time slice is empty, so the handler yields at every opportunity, even on a fast machine.
+    """
+    client = DirectClient(mounted_api(server, path.split("/")[1]))
+    with patch.object(scheduler, "TIME_SLICE_S", -1):
+        request = client.request("GET", path, headers={"accept": "application/json"})
+        task, iterations = asyncio.create_task(request), 0
+        while not task.done():
+            await asyncio.sleep(0)
+            iterations += 1
+    return json.loads(task.result()[1]), iterations
 
 
 class DirectClient:
-    """A client with a configurable address."""
+    """A client that calls the API directly, with any source address."""
 
     def __init__(self, api: HttpApi[Any]) -> None:
         self.api = api

@@ -1,7 +1,7 @@
 """Every API keeps returning the instances whose eviction is paused."""
 
-from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.rest.world import until
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
 from waypost._server.api.xds.endpoints import HEALTHY, endpoints_of
 from waypost._server.runtime.chunking import at_once
 
@@ -9,8 +9,8 @@ JSON = {"accept": "application/json"}
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'
 
 
-async def test_every_api_returns_instances_whose_eviction_is_paused(server: Mounted) -> None:
-    node = server.server.node
+async def test_every_api_returns_instances_whose_eviction_is_paused(server: LocalServer) -> None:
+    node = server.node
     eureka = {
         "instanceId": "eureka",
         "hostName": "127.1.0.1",
@@ -27,7 +27,9 @@ async def test_every_api_returns_instances_whose_eviction_is_paused(server: Moun
     await server.request("/eureka/apps/ORDERS", 204, method="POST", json={"instance": eureka})
     await server.request("/api/v1/services/orders/instances/rest", 201, method="PUT", json=rest)
 
-    await until(lambda: node.eviction_pause.instances_kept == 3)
+    await wait_until(
+        lambda: node.eviction_pause.instances_kept == 3, "the eviction of all instances is paused"
+    )
 
     assert len((await server.request("/api/v1/services/orders")).json()["instances"]) == 3
     assert len((await server.request("/v1/health/service/orders?passing")).json()) == 3
@@ -41,4 +43,6 @@ async def test_every_api_returns_instances_whose_eviction_is_paused(server: Moun
     assert "waypost_eviction_paused 3" in (await server.request("/metrics")).text
 
     await server.request("/eureka/apps/ORDERS/eureka", method="PUT")
-    await until(lambda: node.eviction_pause.instances_kept == 2)
+    await wait_until(
+        lambda: node.eviction_pause.instances_kept == 2, "the renewed instance is no longer paused"
+    )

@@ -5,7 +5,6 @@ operation lacks one. Each request is also sent as an admin, to show that it woul
 effect.
 """
 
-import asyncio
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal
@@ -13,10 +12,11 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.consul.routes import ROUTES
@@ -24,17 +24,19 @@ from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.openapi import Access
 from waypost._server.api.rest.routes import OPERATIONS
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
 SECRET = "hunter2"
 Kind = Literal["change", "see", "list", "open"]
-"""``change``: refused.  ``see``: refused to who may not see ``orders``.  ``list``: leaves it out.
-``open``: tells nothing of any service."""
+"""How an operation treats a token without grants for ``orders``.
+
+``change`` is refused. ``see`` is refused unless the token may resolve ``orders``. ``list`` omits
+``orders``. ``open`` returns no data about any service.
+"""
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """A request, and what becomes of it."""
+    """A request, and the expected treatment of it."""
 
     kind: Kind
     path: str
@@ -42,7 +44,7 @@ class Attempt(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
 
 
-ONE = "/api/v1/services/orders/instances/o-1"
+INSTANCE_PATH = "/api/v1/services/orders/instances/o-1"
 SPLIT = "/api/v1/splits/orders"
 ROLLOUT = "/api/v1/rollouts/orders"
 HTTP: dict[str, Sequence[Attempt]] = {
@@ -53,19 +55,23 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("see", "/api/v1/services/orders?consistency=linearizable"),
         Attempt("see", "/api/v1/services/orders?health=any"),
     ],
-    "PUT {one}": [Attempt("change", ONE, {"host": "127.6.6.6", "port": 1})],
-    "DELETE {one}": [Attempt("change", ONE)],
-    "POST {one}/renew": [Attempt("change", f"{ONE}/renew")],
-    "POST {one}/health": [Attempt("change", f"{ONE}/health", {"health": "critical"})],
-    "POST {one}/drain": [Attempt("change", f"{ONE}/drain", {"deadline": 0})],
-    "POST {one}/undrain": [Attempt("change", f"{ONE}/undrain")],
-    "GET {one}/checks": [Attempt("see", f"{ONE}/checks")],
-    "PUT {one}/checks/{check}": [Attempt("change", f"{ONE}/checks/x", {"kind": "manual"})],
-    "GET {one}/checks/{check}": [Attempt("see", f"{ONE}/checks/web")],
-    "DELETE {one}/checks/{check}": [Attempt("change", f"{ONE}/checks/web")],
+    "PUT {one}": [Attempt("change", INSTANCE_PATH, {"host": "127.6.6.6", "port": 1})],
+    "DELETE {one}": [Attempt("change", INSTANCE_PATH)],
+    "POST {one}/renew": [Attempt("change", f"{INSTANCE_PATH}/renew")],
+    "POST {one}/health": [Attempt("change", f"{INSTANCE_PATH}/health", {"health": "critical"})],
+    "POST {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain", {"deadline": 0})],
+    "POST {one}/undrain": [Attempt("change", f"{INSTANCE_PATH}/undrain")],
+    "GET {one}/checks": [Attempt("see", f"{INSTANCE_PATH}/checks")],
+    "PUT {one}/checks/{check}": [
+        Attempt("change", f"{INSTANCE_PATH}/checks/x", {"kind": "manual"})
+    ],
+    "GET {one}/checks/{check}": [Attempt("see", f"{INSTANCE_PATH}/checks/web")],
+    "DELETE {one}/checks/{check}": [Attempt("change", f"{INSTANCE_PATH}/checks/web")],
     "POST {one}/checks/{check}/report": [
-        Attempt("change", f"{ONE}/checks/beat/report", {"status": "critical"}),
-        Attempt("change", f"{ONE}/checks/beat/report", {"status": "passing", "output": SECRET}),
+        Attempt("change", f"{INSTANCE_PATH}/checks/beat/report", {"status": "critical"}),
+        Attempt(
+            "change", f"{INSTANCE_PATH}/checks/beat/report", {"status": "passing", "output": SECRET}
+        ),
     ],
     "POST /api/v1/batch": [
         Attempt("change", "/api/v1/batch", {"items": [{"service": "orders", "id": "o-1", **each}]})
@@ -81,16 +87,16 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch?service=orders&service=other"),
         Attempt("list", "/api/v1/watch"),
     ],
-    "POST {one}/weight": [Attempt("change", f"{ONE}/weight", {"weight": 0})],
-    "PUT {one}/maintenance": [Attempt("change", f"{ONE}/maintenance")],
-    "DELETE {one}/maintenance": [Attempt("change", f"{ONE}/maintenance")],
+    "POST {one}/weight": [Attempt("change", f"{INSTANCE_PATH}/weight", {"weight": 0})],
+    "PUT {one}/maintenance": [Attempt("change", f"{INSTANCE_PATH}/maintenance")],
+    "DELETE {one}/maintenance": [Attempt("change", f"{INSTANCE_PATH}/maintenance")],
     "GET /api/v1/overrides": [
         Attempt("list", "/api/v1/overrides"),
         Attempt("see", "/api/v1/overrides?service=orders"),
     ],
-    "GET {one}/override": [Attempt("see", f"{ONE}/override")],
-    "PUT {one}/override": [Attempt("change", f"{ONE}/override", {"enabled": False})],
-    "DELETE {one}/override": [Attempt("change", f"{ONE}/override")],
+    "GET {one}/override": [Attempt("see", f"{INSTANCE_PATH}/override")],
+    "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"enabled": False})],
+    "DELETE {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override")],
     "GET /api/v1/splits": [Attempt("list", "/api/v1/splits")],
     "GET /api/v1/splits/{service}": [Attempt("see", SPLIT)],
     "PUT /api/v1/splits/{service}": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
@@ -114,12 +120,12 @@ HTTP: dict[str, Sequence[Attempt]] = {
     ],
     "GET /console/{file}": [Attempt("open", "/console/main.js")],
     **{
-        f"GET /api/v1/{what}": [Attempt("list", f"/api/v1/{what}")]
-        for what in ("overview", "graph", "keys")
+        f"GET /api/v1/{page}": [Attempt("list", f"/api/v1/{page}")]
+        for page in ("overview", "graph", "keys")
     },
     **{
-        f"GET /api/v1/{what}": [Attempt("change", f"/api/v1/{what}")]
-        for what in ("cluster", "consensus", "identities", "audit")
+        f"GET /api/v1/{page}": [Attempt("change", f"/api/v1/{page}")]
+        for page in ("cluster", "consensus", "identities", "audit")
     },
     "GET /api/v1/session": [Attempt("open", "/api/v1/session")],
     "POST /api/v1/session": [],  # A login needs no grant. See rest/test_login.py.
@@ -130,7 +136,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
         for path in ("/api/v1/status", "/healthz", "/readyz", "/metrics", "/openapi.json", "/")
     },
 }
-TAKEN = {"Name": "orders", "ID": "o-1", "Address": "127.6.6.6", "Port": 1}
+TAKEOVER = {"Name": "orders", "ID": "o-1", "Address": "127.6.6.6", "Port": 1}
 MACHINE = {"Node": "machine", "Address": "127.6.6.6"}
 KEYS = [
     {"Verb": "set", "Key": "orders/a", "Value": ""},
@@ -141,7 +147,7 @@ KEYS = [
 PARTS = [
     *({"KV": each} for each in KEYS),
     {"Node": {"Verb": "set", "Node": MACHINE}},
-    {"Service": {"Verb": "set", "Node": "machine", "Service": TAKEN}},
+    {"Service": {"Verb": "set", "Node": "machine", "Service": TAKEOVER}},
     {"Service": {"Verb": "delete", "Node": "machine", "Service": {"ID": "o-1"}}},
     {"Check": {"Verb": "delete", "Check": {"Node": "machine", "CheckID": "web"}}},
     {"Check": {"Verb": "get", "Check": {"Node": "machine", "CheckID": "web", "ServiceID": "o-1"}}},
@@ -153,8 +159,8 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "GET agent/health/service/id/{rest}": [Attempt("list", "agent/health/service/id/o-1")],
     "GET agent/health/service/name/{rest}": [Attempt("list", "agent/health/service/name/orders")],
     "PUT agent/service/register": [
-        Attempt("change", "agent/service/register", TAKEN),
-        Attempt("change", "agent/service/register?replace-existing-checks", TAKEN),
+        Attempt("change", "agent/service/register", TAKEOVER),
+        Attempt("change", "agent/service/register?replace-existing-checks", TAKEOVER),
     ],
     "PUT agent/service/deregister/{rest}": [Attempt("change", "agent/service/deregister/o-1")],
     "PUT agent/service/maintenance/{rest}": [
@@ -187,7 +193,7 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "GET catalog/node/{rest}": [Attempt("list", "catalog/node/machine")],
     "GET catalog/node-services/{rest}": [Attempt("list", "catalog/node-services/machine")],
     "PUT catalog/register": [
-        Attempt("change", "catalog/register", {**MACHINE, "Service": TAKEN}),
+        Attempt("change", "catalog/register", {**MACHINE, "Service": TAKEOVER}),
         Attempt("change", "catalog/register", MACHINE),
         Attempt("change", "catalog/register", {**MACHINE, "Check": {"Name": "x"}}),
     ],
@@ -228,7 +234,7 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "GET event/list": [Attempt("list", "event/list")],
     # These need no grant. See registry/test_workload_logins.py.
     **{operation: [] for operation in ("POST acl/login", "POST acl/logout", "GET acl/token/self")},
-    # These tell of the registry itself.  Whoever has a key may open a lock session.
+    # These describe the registry itself. Any grant for keys allows opening a lock session.
     **{
         f"GET {path}": [Attempt("open", path)]
         for path in ("agent/self", "agent/members", "agent/version", "status/leader")
@@ -276,10 +282,10 @@ PROMETHEUS: dict[str, Sequence[Attempt]] = {
     ],
 }
 APIS = {"http": HTTP, "consul": CONSUL, "eureka": EUREKA, "prometheus": PROMETHEUS}
-BELOW = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
+PREFIXES = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
 
 
-def operations(api: str, server: Mounted) -> Iterator[str]:
+def operations(api: str, server: LocalServer) -> Iterator[str]:
     """Yield all operations that an API serves."""
     if api == "http":
         one = "/api/v1/services/{service}/instances/{id}"
@@ -299,54 +305,37 @@ def operations(api: str, server: Mounted) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("api", APIS)
-async def test_every_operation_of_a_api_is_tried_with_the_token_of_another_service(
-    server: Mounted, api: str
-) -> None:
+async def test_every_operation_has_an_attempt(server: LocalServer, api: str) -> None:
     assert sorted(operations(api, server)) == sorted(APIS[api])
 
 
-def token_for(name: str) -> str:
-    return token_of(name.encode().ljust(32, b"."))
-
-
 GRANTS = {
-    "ann": Grants(admin=True),
     "orders": Grants(register=("orders",), keys=("orders/*",)),
     "pay": Grants(register=("pay",), resolve=("*",), keys=("pay/*",)),
     "bob": Grants(register=("pay",), keys=("pay/*",)),
 }
-"""``pay`` may see all services, and ``bob`` only that one."""
+"""``pay`` may resolve all services, and ``bob`` only the service ``pay``."""
 
 
-class Stage:
-    """An enforced registry in which ``orders`` has one of everything."""
+class Target:
+    """A registry in which ``orders`` has an instance, checks, a rule, a key and a lock session."""
 
-    def __init__(self, there: Mounted) -> None:
-        self.there = there
+    def __init__(self, server: LocalServer) -> None:
+        self.server = server
         self.lock = ""
 
-    async def enforce(self) -> None:
-        handle = self.there.features.identities.handle
-        for name, grants in GRANTS.items():
-            await handle(AccessRequest("allow", name, grants, sha256_of(token_for(name))))
-            self.act_for("ann")
-        await handle(AccessRequest("enforce"))
-
-    def act_for(self, name: str) -> None:
-        PRINCIPAL.set(principal_of(self.there.server.node, token_for(name)))
-
-    async def set(self) -> None:
-        """Put everything there, whatever became of it."""
-        registry, features = self.there.registry, self.there.features
-        self.act_for("ann")
+    async def reset(self) -> None:
+        """Restore the data of ``orders``, and remove all other services."""
+        registry, features = self.server.registry, self.server.features
+        act_as(self.server, "ann")
         for other in {*registry.unfiltered.catalog.service_names()} - {"orders"}:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await features.checks.put_node(NodeEntry("machine", "127.1.0.1"))
         ended = Rollout("2", {"": 100}, (1,), 0, state="aborted")
         await features.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
-        self.act_for("orders")
-        url = f"http://{self.there.server.http_address}/healthz?{SECRET}"
+        act_as(self.server, "orders")
+        url = f"http://{self.server.http_address}/healthz?{SECRET}"
         checks = (
             Check("beat", kind="ttl", ttl_ms=3_600_000),
             Check("web", "", "http", url, headers={"a": SECRET}, registered_from="127.0.0.1"),
@@ -361,11 +350,11 @@ class Stage:
         await features.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
 
     def state(self) -> list[object]:
-        """All that somebody else could have changed."""
-        catalog = self.there.registry.unfiltered.catalog
+        """Return the data that an unauthorized request must not change."""
+        catalog = self.server.registry.unfiltered.catalog
         return [
             dict(catalog.service("orders") or {}),
-            # The check that is probed says something else now and then.
+            # The output is omitted, because probes change it.
             [(each.check, each.status) for each in catalog.checks.own(("orders", "o-1"))],
             catalog.nodes.entries.copy(),
             catalog.checks.nodes.copy(),
@@ -375,16 +364,13 @@ class Stage:
         ]
 
     async def request(self, name: str, method: str, url: str, attempt: Attempt) -> tuple[int, str]:
-        """Ask as somebody; of a stream, only its first event."""
+        """Send a request as an identity. For an event stream, return only the first event."""
         headers = {"x-waypost-node": "machine", "accept": "application/json"}
         headers["authorization"] = f"Bearer {token_for(name)}"
         url = url.replace("{lock}", self.lock)
         body = attempt.body
         options = {"content": body} if isinstance(body, str) else {"json": body} if body else {}
-        async with (
-            asyncio.timeout(5),
-            self.there.client.stream(method, url, headers=headers, **options) as response,
-        ):
+        async with self.server.client.stream(method, url, headers=headers, **options) as response:
             if "event-stream" not in response.headers.get("content-type", ""):
                 return response.status_code, (await response.aread()).decode("utf-8", "replace")
             text = ""
@@ -396,7 +382,7 @@ class Stage:
 
 
 def is_refused(status: int, text: str) -> bool:
-    """Whether all that was asked for was refused."""
+    """Return True if every part of a request was refused."""
     is_unknown_check = status == 404 and "that the token may change the check" in text
     return (
         status == 403
@@ -406,25 +392,25 @@ def is_refused(status: int, text: str) -> bool:
 
 
 @pytest.mark.parametrize("api", APIS)
-async def test_the_token_of_one_service_neither_changes_another_nor_shows_its_secrets(
-    server: Mounted, api: str
-) -> None:
-    stage = Stage(server)
-    await stage.enforce()
-    await stage.set()
+async def test_token_cannot_change_or_read_another_service(server: LocalServer, api: str) -> None:
+    target = Target(server)
+    await enforce(server, GRANTS)
+    await target.reset()
     wrong: list[str] = []
     for operation, attempts in APIS[api].items():
         for attempt in attempts:
             wrong += [
                 f"{operation} {attempt.path} {attempt.body}: {each}"
-                for each in await faults(stage, operation.split()[0], BELOW[api], attempt)
+                for each in await violations_of(
+                    target, operation.split()[0], PREFIXES[api], attempt
+                )
             ]
     assert not wrong, "\n".join(wrong)
 
 
-async def test_documented_permissions_match_the_responses(server: Mounted) -> None:
-    stage = Stage(server)
-    await stage.enforce()
+async def test_documented_permissions_match_the_responses(server: LocalServer) -> None:
+    target = Target(server)
+    await enforce(server, GRANTS)
     names = ("orders", "orders/*")
     singles = {
         **{grant: Grants(**{grant: names}) for grant in ("resolve", "register", "operate", "keys")},
@@ -437,10 +423,10 @@ async def test_documented_permissions_match_the_responses(server: Mounted) -> No
     for operation, key in zip(OPERATIONS, operations("http", server), strict=True):
         for attempt in HTTP[key][:1]:
             allowed = re.findall(r"`(\w+)`", operation.access.value) or singles
-            await stage.set()
+            await target.reset()
             # The refused requests come first, because the others may remove the instance.
             for name in sorted(singles, key=lambda name: name in allowed):
-                status, _ = await stage.request(name, operation.method, attempt.path, attempt)
+                status, _ = await target.request(name, operation.method, attempt.path, attempt)
                 if (status != 403) != (name in allowed):
                     wrong.append(f"{key} with {name}: {status}")
             anonymous = await server.client.request(operation.method, attempt.path)
@@ -450,21 +436,21 @@ async def test_documented_permissions_match_the_responses(server: Mounted) -> No
     assert not wrong, "\n".join(wrong)
 
 
-async def test_registered_service_named_consul_needs_a_grant(server: Mounted) -> None:
-    stage = Stage(server)
-    await stage.enforce()
+async def test_registered_service_named_consul_needs_a_grant(server: LocalServer) -> None:
+    target = Target(server)
+    await enforce(server, GRANTS)
     await server.registry.register(Instance("consul", "hidden-1", "127.1.0.1", 80), ttl_ms=0)
 
     async def get(name: str, path: str) -> tuple[int, str]:
-        return await stage.request(name, "GET", path, Attempt("see", path))
+        return await target.request(name, "GET", path, Attempt("see", path))
 
     assert "hidden-1" in (await get("pay", "/api/v1/services/consul"))[1]
     assert (await get("bob", "/api/v1/services/consul"))[0] == 403
     # The Consul API still lists the registry's own nodes under this name.
     for path, expected in {
-        "health/service/consul": server.server.node.name,
-        "health/service/consul?passing": server.server.node.name,
-        "catalog/service/consul": server.server.node.name,
+        "health/service/consul": server.node.name,
+        "health/service/consul?passing": server.node.name,
+        "catalog/service/consul": server.node.name,
         "catalog/services": "consul",
         "catalog/services?filter=ServicePort+!=+1": "consul",
         "health/checks/consul": "[]",
@@ -473,29 +459,29 @@ async def test_registered_service_named_consul_needs_a_grant(server: Mounted) ->
         assert (status, expected in text, "hidden-1" in text) == (200, True, False), path
 
 
-async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> list[str]:
-    """What is wrong with the answers to one request."""
-    found: list[str] = []
+async def violations_of(target: Target, method: str, prefix: str, attempt: Attempt) -> list[str]:
+    """Send a request as each identity, and return the violations."""
+    violations: list[str] = []
     if (method, attempt.path) == ("POST", ROLLOUT):
-        await stage.request("ann", "PUT", ROLLOUT, Attempt("change", ROLLOUT, {"version": "2"}))
-    url, before = below + attempt.path, stage.state()
+        await target.request("ann", "PUT", ROLLOUT, Attempt("change", ROLLOUT, {"version": "2"}))
+    url, before = prefix + attempt.path, target.state()
     for name in ("pay", "bob"):
-        status, text = await stage.request(name, method, url, attempt)
-        has_it = '"o-1"' in text or ">o-1<" in text or '"orders"' in text or "ORDERS" in text
+        status, text = await target.request(name, method, url, attempt)
+        shows_orders = '"o-1"' in text or ">o-1<" in text or '"orders"' in text or "ORDERS" in text
         if attempt.kind == "change" or (attempt.kind == "see" and name == "bob"):
-            # Who may not see a service may be told that it is not there.
+            # A token that may not resolve a service may get 404 instead of 403.
             if not is_refused(status, text) and not (name == "bob" and attempt.kind == "change"):
-                found.append(f"{name} is not refused: {status} {text[:200]}")
+                violations.append(f"{name} is not refused: {status} {text[:200]}")
         elif status >= 500 or status in (401, 403):
-            found.append(f"{name} is refused: {status} {text[:200]}")
-        elif has_it and name == "bob":
-            found.append(f"{name} sees it: {text[:900]}")
+            violations.append(f"{name} is refused: {status} {text[:200]}")
+        elif shows_orders and name == "bob":
+            violations.append(f"{name} sees the service: {text[:900]}")
         if SECRET in text:
-            found.append(f"{name} sees a secret: {text[:900]}")
-    if attempt.kind != "open" and stage.state() != before:
-        found.append("it changed something")
-    status, text = await stage.request("ann", method, url, attempt)
+            violations.append(f"{name} sees a secret: {text[:900]}")
+    if attempt.kind != "open" and target.state() != before:
+        violations.append("the data has changed")
+    status, text = await target.request("ann", method, url, attempt)
     if status >= 400 or '"status":4' in text:
-        found.append(f"nobody can do this: {status} {text[:200]}")
-    await stage.set()
-    return found
+        violations.append(f"the request also fails for an admin: {status} {text[:200]}")
+    await target.reset()
+    return violations

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, ApiClients, Operations, contents
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 from waypost._server.api.consul import unsupported
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.eureka.app import EurekaApi
@@ -28,30 +28,29 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
-    """How many functions the node calls for a request: in all, and in its longest turn."""
-    turns = [0]
+    """Count the node's function calls for a request, in total and in the longest iteration."""
+    iterations = [0]
 
     def called(frame: Any, event: str, arg: Any) -> None:
         if event == "call" and frame.f_code.co_name == "_run_once":
-            turns.append(0)
-        turns[-1] += event in ("call", "c_call")
+            iterations.append(0)
+        iterations[-1] += event in ("call", "c_call")
 
     sys.setprofile(called)
     try:
         await asyncio.to_thread(operation)
     finally:
         sys.setprofile(None)
-    return sum(turns), max(turns)
+    return sum(iterations), max(iterations)
 
 
 async def costs(
     count: int, operations: Callable[[ApiClients], Operations], rounds: int
 ) -> dict[str, tuple[int, int]]:
-    """The least that each request costs: the first builds indexes, and timers fall into some."""
-    async with mounted(dns_port=0) as server:
+    """Return each request's lowest cost, because some rounds build indexes or run timers."""
+    async with running_server(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
-        node = server.server
-        clients = ApiClients(node.native_address, node.http_address, node.addresses["dns"])
+        clients = ApiClients(server.native_address, server.http_address, server.addresses["dns"])
         await asyncio.to_thread(clients.__enter__)
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):
@@ -61,7 +60,7 @@ async def costs(
         return {name: min(each) for name, each in found.items()}
 
 
-async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
+async def test_small_request_costs_the_same_in_a_large_registry() -> None:
     few, many = [await costs(count, ApiClients.short, 4) for count in (FEW, MANY)]
 
     assert {
@@ -69,7 +68,7 @@ async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
     } == {}
 
 
-async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
+async def test_long_response_is_built_over_many_iterations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(scheduler, "TIME_SLICE_S", 0.0005)
@@ -79,7 +78,7 @@ async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
     assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
 
 
-async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
+async def test_every_route_is_measured(server: LocalServer) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
     lines.append("POST /api/v1/session")  # It needs a secured registry, and reads one identity.
     lines += ["POST /v1/acl/login", "POST /v1/acl/logout", "GET /v1/acl/token/self"]  # So do these.

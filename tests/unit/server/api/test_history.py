@@ -1,11 +1,11 @@
 """The history records the API and the reason of each change."""
 
 from benchmarks.operations import INFO, INFO_REST
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._server.catalog.rows import unpack
 
 
-async def test_the_apis_that_share_a_port_are_told_apart(server: Mounted) -> None:
+async def test_history_distinguishes_apis_that_share_a_port(server: LocalServer) -> None:
     await server.request(
         "/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1}
     )

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import framed, payload
+from tests.support.nodes import LocalServer
 from tests.support.secured import connected
-from tests.unit.server.api.consul.test_blocking_queries import until
-from tests.unit.server.api.mounted import Mounted
+from tests.support.waiting import wait_until
 from waypost._protocol import field_limits, wire
 from waypost._protocol.commands import PutCheck, PutKey, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
@@ -33,8 +33,8 @@ TEXTS = st.text('a,[{"\\', max_size=6)
         RegisterChecked(Register(Instance("web", "a", "127.0.0.1", 80)), (CHECK,)),
     ],
 )
-async def test_checks_count_toward_the_limit_of_a_write(server: Mounted, command: Any) -> None:
-    async with connected(server.server, "") as peer:
+async def test_checks_count_toward_the_limit_of_a_write(server: LocalServer, command: Any) -> None:
+    async with connected(server, "") as peer:
         peer.request(wire.WRITE, [command] * (COMMANDS_PER_WRITE_MAX // 2 + 1))
         kind, _, body = await peer.frame()
 
@@ -42,7 +42,7 @@ async def test_checks_count_toward_the_limit_of_a_write(server: Mounted, command
     assert wire.decode_fault(body).field == "commands"
 
 
-async def test_large_rest_batch_is_applied_in_order_in_several_entries(server: Mounted) -> None:
+async def test_large_rest_batch_is_applied_in_ordered_entries(server: LocalServer) -> None:
     item = {"op": "register", "service": "web", "id": "a", "host": "127.0.0.1", "ttl": 0}
     items = [item | {"port": port} for port in range(1, 301)]
 
@@ -51,10 +51,10 @@ async def test_large_rest_batch_is_applied_in_order_in_several_entries(server: M
     revisions = [result["revision"] for result in response.json()["results"]]
     assert revisions == sorted(revisions)
     assert revisions[0] < revisions[-1]
-    assert [each.instance.port for each in server.server.node.catalog.records("web")] == [300]
+    assert [each.instance.port for each in server.node.catalog.records("web")] == [300]
 
 
-async def test_checks_are_counted_before_they_are_converted(server: Mounted) -> None:
+async def test_checks_are_counted_before_they_are_converted(server: LocalServer) -> None:
     body = {"host": "127.0.0.1", "port": 1, "checks": [{"id": "", "kind": "manual"}] * 65}
 
     response = await server.request("/api/v1/services/w/instances/a", 400, method="PUT", json=body)
@@ -63,14 +63,14 @@ async def test_checks_are_counted_before_they_are_converted(server: Mounted) -> 
 
 
 @pytest.mark.parametrize("path", ["/api/v1/services/web/instances/a", "/v1/agent/service/register"])
-async def test_http_body_with_too_many_values_is_rejected(server: Mounted, path: str) -> None:
+async def test_http_body_with_too_many_values_is_rejected(server: LocalServer, path: str) -> None:
     response = await server.request(path, 400, method="PUT", json={"x": [0] * JSON_VALUES_MAX})
 
     assert "JSON values. Shorten 'x'" in response.text
 
 
-async def test_nacos_message_with_too_many_values_is_rejected(server: Mounted) -> None:
-    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+async def test_nacos_message_with_too_many_values_is_rejected(server: LocalServer) -> None:
+    peer = await NacosPeer.connect(server.addresses["nacos"])
     try:
         await peer.request("HealthCheckRequest", 400, x=[0] * JSON_VALUES_MAX)
     finally:
@@ -87,7 +87,7 @@ def test_punctuation_in_json_strings_is_not_counted(pairs: dict[str, str]) -> No
         field_limits.validate_json_size(body[:-1] + b",0" * (room + 1) + b"]")
 
 
-async def test_large_eureka_registration_is_rejected(server: Mounted) -> None:
+async def test_large_eureka_registration_is_rejected(server: LocalServer) -> None:
     body = b"<instance/>".ljust(EUREKA_BODY_BYTES_MAX + 1)
 
     await server.request("/eureka/apps/WEB", 413, method="POST", content=body)
@@ -104,10 +104,10 @@ async def test_large_eureka_registration_is_rejected(server: Mounted) -> None:
 )
 @pytest.mark.parametrize("limit", [7, 150])
 async def test_large_tree_is_deleted_in_bounded_writes(
-    server: Mounted, monkeypatch: pytest.MonkeyPatch, names: list[str], limit: int
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, names: list[str], limit: int
 ) -> None:
     monkeypatch.setattr(keys, "TREE_KEYS_MAX", limit)
-    node, others = server.server.node, ["s", "t", "t0"]
+    node, others = server.node, ["s", "t", "t0"]
     await server.registry.write([PutKey(key, b"") for key in (*others, *(f"t/{n}" for n in names))])
     counts = [len(node.catalog.keys)]
     stop = node.observers.key_waits.on_prefix("t/", lambda: counts.append(len(node.catalog.keys)))
@@ -120,9 +120,9 @@ async def test_large_tree_is_deleted_in_bounded_writes(
 
 
 async def test_nacos_backlog_is_handled_in_steps(
-    server: Mounted, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    peer = await NacosPeer.connect(server.addresses["nacos"])
     ack, count = framed(payload("ErrorResponse", {"requestId": "x" * 1_000})), 200
     await peer.request("HealthCheckRequest")
     held: list[int] = []
@@ -130,7 +130,9 @@ async def test_nacos_backlog_is_handled_in_steps(
     with monkeypatch.context() as slow:
         slow.setattr(ConnectedClient, "is_slow", lambda _: True)
         peer.send(peer.stream, ack * count)
-        await until(lambda: held[-1:] == [len(ack) * count])
+        await wait_until(
+            lambda: held[-1:] == [len(ack) * count], "the server has buffered all messages"
+        )
 
     await peer.request("HealthCheckRequest")
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
-from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessRequest
+from tests.support.nodes import LocalServer
+from tests.support.secured import bearer
+from tests.unit.server.api.tokens import act_as, enforce, token_for
+from waypost._protocol.identities import Grants
 from waypost._server.catalog.overrides import RETAINED_MS
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
 REST = "/api/v1/services/orders/instances/o-1"
@@ -25,45 +25,33 @@ END = {
     "eureka-up": f"PUT {EUREKA}/status?value=UP",
 }
 GRANTS = {
-    "admin": Grants(admin=True),
     "provider": Grants(register=("orders",)),
     "shared": Grants(register=("orders",), operate=("orders",)),
     "ops": Grants(operate=("orders",)),
 }
-TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
 
 
-async def send(server: Mounted, line: str, identity: str = "") -> None:
+async def send(server: LocalServer, line: str, identity: str = "") -> None:
     method, path = line.split()
-    headers = {"authorization": f"Bearer {TOKENS[identity]}"} if identity else {}
+    headers = bearer(token_for(identity)) if identity else {}
     await server.request(path, method=method, headers=headers)
 
 
-async def restart(server: Mounted, host: str = "127.1.0.1", node: str = "machine") -> str:
+async def restart(server: LocalServer, host: str = "127.1.0.1", node: str = "machine") -> str:
     """Remove the instance if it exists, register it again, and return its health."""
-    if server.server.node.catalog.service("orders"):
+    if server.node.catalog.service("orders"):
         await server.registry.deregister("orders", "o-1")
     await server.registry.register(Instance("orders", "o-1", host, 80, node=node), ttl_ms=0)
     return health(server)
 
 
-def health(server: Mounted) -> str:
-    return server.server.node.catalog.services.record(("orders", "o-1")).health
-
-
-async def secure(server: Mounted, registrant: str) -> None:
-    """Enforce authentication, and make the test's own writes as ``registrant``."""
-    handle, node = server.features.identities.handle, server.server.node
-    for name, grants in GRANTS.items():
-        await handle(AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
-        PRINCIPAL.set(principal_of(node, TOKENS["admin"]))
-    await handle(AccessRequest("enforce"))
-    PRINCIPAL.set(principal_of(node, TOKENS[registrant]))
+def health(server: LocalServer) -> str:
+    return server.node.catalog.services.record(("orders", "o-1")).health
 
 
 @pytest.mark.parametrize("begin", BEGIN)
-async def test_maintenance_outlives_a_restart_and_ends_through_any_api(
-    server: Mounted, begin: str
+async def test_maintenance_outlives_restart_and_ends_in_any_api(
+    server: LocalServer, begin: str
 ) -> None:
     await restart(server)
     for end in END.values():
@@ -77,7 +65,7 @@ async def test_maintenance_outlives_a_restart_and_ends_through_any_api(
         assert health(server) == await restart(server) == "passing"
 
 
-async def test_consul_shows_the_reason_and_keeps_the_providers_health(server: Mounted) -> None:
+async def test_consul_shows_the_reason_and_keeps_the_providers_health(server: LocalServer) -> None:
     await restart(server)
     await server.registry.set_health("orders", "o-1", "critical", "ill")
     await send(server, f"PUT {CONSUL}true&reason=disk")
@@ -98,9 +86,9 @@ async def test_consul_shows_the_reason_and_keeps_the_providers_health(server: Mo
     ],
 )
 async def test_providers_own_request_ends_with_its_registration(
-    server: Mounted, line: str, host: str
+    server: LocalServer, line: str, host: str
 ) -> None:
-    node = "machine" if "node=" in line else server.server.node.name
+    node = "machine" if "node=" in line else server.node.name
     await restart(server, host, node)
     await send(server, line)
     assert health(server) != "passing"
@@ -117,9 +105,10 @@ async def test_providers_own_request_ends_with_its_registration(
     ],
 )
 async def test_token_identifies_the_sender(
-    server: Mounted, registrant: str, sender: str, host: str, after_restart: str
+    server: LocalServer, registrant: str, sender: str, host: str, after_restart: str
 ) -> None:
-    await secure(server, registrant)
+    await enforce(server, GRANTS)
+    act_as(server, registrant)
     for api in ("consul", "eureka"):
         await restart(server, host)
         await send(server, BEGIN[api], sender)
@@ -131,7 +120,7 @@ async def test_token_identifies_the_sender(
         assert health(server) == "passing"
 
 
-async def test_undrain_and_health_report_do_not_end_maintenance(server: Mounted) -> None:
+async def test_undrain_and_health_report_do_not_end_maintenance(server: LocalServer) -> None:
     await restart(server)
     await send(server, BEGIN["rest"])
     await server.request(f"{REST}/health", method="POST", json={"health": "passing"})
@@ -139,12 +128,12 @@ async def test_undrain_and_health_report_do_not_end_maintenance(server: Mounted)
     assert health(server) == "draining"
 
 
-async def test_override_without_instance_is_listed_until_it_expires(server: Mounted) -> None:
+async def test_override_without_instance_is_listed_until_it_expires(server: LocalServer) -> None:
     await restart(server)
     await send(server, BEGIN["rest"])
     await server.registry.deregister("orders", "o-1")
     (listed,) = (await server.request("/api/v1/overrides")).json()["overrides"]
     assert (listed["id"], listed["enabled"]) == ("o-1", False)
     assert 0 < listed["expires_in_ms"] <= RETAINED_MS
-    server.server.node.catalog.overrides.gone["orders", "o-1"] -= RETAINED_MS
+    server.node.catalog.overrides.gone["orders", "o-1"] -= RETAINED_MS
     assert (await server.request("/api/v1/overrides")).json()["overrides"] == []

@@ -13,10 +13,9 @@ import msgspec
 import pytest
 
 from tests.support.nacos_peer import Peer as NacosPeer
-from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.native.world import opened
+from tests.support.native_harness import native_harness
+from tests.support.nodes import LocalServer
 from waypost._protocol import wire
-from waypost._protocol.host_port import split_host_port
 from waypost._server.interop import protobuf
 
 FEW: list[Any] = [2**64, -(2**63), "9" * 400, "a\x00\ud800", [[]], 10**400, "http://["]
@@ -194,8 +193,8 @@ def malformed(line: str, query: dict[str, Any], body: Any, values: list[Any]) ->
 
 
 @contextlib.asynccontextmanager
-async def sent(server: Mounted, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
-    reader, writer = await asyncio.open_connection(*split_host_port(server.server.http_address))
+async def sent(server: LocalServer, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
+    reader, writer = await asyncio.open_connection(*server.host_and_port("http"))
     with contextlib.closing(writer):
         writer.write(request)
         yield reader
@@ -204,7 +203,7 @@ async def sent(server: Mounted, request: bytes) -> AsyncIterator[asyncio.StreamR
 @values
 @pytest.mark.parametrize(("line", "query", "body"), REQUESTS, ids=[each[0] for each in REQUESTS])
 async def test_http_apis_never_respond_with_500(
-    server: Mounted, line: str, query: dict[str, Any], body: Any, values: list[Any]
+    server: LocalServer, line: str, query: dict[str, Any], body: Any, values: list[Any]
 ) -> None:
     await server.register("web", "a", host="127.0.0.1", node="n")
     failures = []
@@ -244,9 +243,9 @@ CONFIG = {"tenant": "", "group": "g", "dataId": "d"}
     ],
 )
 async def test_nacos_grpc_never_responds_with_500(
-    server: Mounted, kind: str, body: dict[str, Any], values: list[Any]
+    server: LocalServer, kind: str, body: dict[str, Any], values: list[Any]
 ) -> None:
-    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    peer = await NacosPeer.connect(server.addresses["nacos"])
     with contextlib.closing(peer.transport):
         for variant in variants(body, values):
             metadata = protobuf.message(2, protobuf.message(3, kind.encode()))
@@ -281,8 +280,8 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
 async def test_native_api_responds_to_every_request(
     kind: int, body: Any, values: list[Any]
 ) -> None:
-    async with opened() as world:
-        peer = await world.connect()
+    async with native_harness() as native:
+        peer = await native.connect()
         await peer.register("web", "a")
         for variant in variants(body, values):
             try:

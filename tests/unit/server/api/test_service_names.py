@@ -3,10 +3,8 @@
 import pytest
 
 import waypost
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer, server_in_thread
 from waypost._server.api.dns.names import Names, OfService
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.model import Instance, validate_instance
 
 BODY = {"host": "127.1.0.1", "port": 80, "ttl": 0}
@@ -23,14 +21,14 @@ NAMES = (
 )
 
 
-async def test_every_api_shows_a_name_as_it_was_registered(server: Mounted) -> None:
+async def test_every_api_shows_the_registered_spelling(server: LocalServer) -> None:
     await server.request("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
 
     listed = (await server.request("/api/v1/services")).json()["services"]
     assert [each["service"] for each in listed] == ["OrderService"]
     for written in ("OrderService", "orderservice", "ORDERSERVICE"):
-        found = (await server.request(f"/api/v1/services/{written}")).json()
-        assert found["service"] == found["instances"][0]["service"] == "OrderService"
+        resolved = (await server.request(f"/api/v1/services/{written}")).json()
+        assert resolved["service"] == resolved["instances"][0]["service"] == "OrderService"
         (entry,) = (await server.request(f"/v1/health/service/{written}")).json()
         assert entry["Service"]["Service"] == "OrderService"
         (flat,) = (await server.request(f"/v1/catalog/service/{written}")).json()
@@ -41,7 +39,7 @@ async def test_every_api_shows_a_name_as_it_was_registered(server: Mounted) -> N
     assert set((await server.request("/v1/catalog/services")).json()) == {"OrderService", "consul"}
 
 
-async def test_names_that_differ_only_in_case_are_one_service(server: Mounted) -> None:
+async def test_names_that_differ_only_in_case_are_one_service(server: LocalServer) -> None:
     for number, name in enumerate(("Orders", "orders", "ORDERS"), 1):
         service = {"Name": name, "ID": f"o{number}", "Port": number}
         await server.request("/v1/agent/service/register", method="PUT", json=service)
@@ -53,7 +51,7 @@ async def test_names_that_differ_only_in_case_are_one_service(server: Mounted) -
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_a_name_that_consul_takes_is_taken_and_found(server: Mounted, name: str) -> None:
+async def test_name_that_consul_accepts_works_in_every_api(server: LocalServer, name: str) -> None:
     service = {"Name": name, "ID": "one", "Port": 80, "Address": "127.1.0.1"}
     await server.request("/v1/agent/service/register", method="PUT", json=service)
 
@@ -69,7 +67,7 @@ async def test_a_name_that_consul_takes_is_taken_and_found(server: Mounted, name
 @pytest.mark.parametrize(
     "requested", ["my_service", "com.example.Orders", "team-a/orders", "Bücher"]
 )
-def test_dns_looks_for_every_name_that_can_be_asked(requested: str) -> None:
+def test_dns_name_maps_to_its_service(requested: str) -> None:
     name = "orders.team-a" if "/" in requested else requested
     labels = tuple(part.lower().encode() for part in name.split("."))
 
@@ -80,9 +78,9 @@ def test_dns_looks_for_every_name_that_can_be_asked(requested: str) -> None:
     assert meaning.candidates[0].tag == ""
 
 
-def test_a_client_finds_a_service_in_any_case_and_sees_its_name() -> None:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+def test_client_matches_any_case_and_shows_the_spelling() -> None:
     with (
+        server_in_thread(http_port=None) as thread,
         waypost.connect(thread.server.native_address, cache_dir=None) as client,
         client.register("OrderService", port=80, host="127.1.0.1", id="o1"),
     ):
@@ -93,11 +91,10 @@ def test_a_client_finds_a_service_in_any_case_and_sees_its_name() -> None:
 
         assert view.pick().id == record.instance.id == "o1"
         assert record.instance.shown_service == listed.shown_service == "OrderService"
-    thread.stop()
 
 
-def test_an_instance_keeps_its_name_in_capitals_beside_the_key_of_its_service() -> None:
-    given = validate_instance(Instance("Orders.Team-A", "o1", "127.1.0.1", 80))
+def test_instance_keeps_its_spelling_beside_the_service_key() -> None:
+    instance = validate_instance(Instance("Orders.Team-A", "o1", "127.1.0.1", 80))
 
-    assert (given.service, given.name) == ("team-a/orders", "Team-A/Orders")
-    assert validate_instance(given) == given
+    assert (instance.service, instance.name) == ("team-a/orders", "Team-A/Orders")
+    assert validate_instance(instance) == instance

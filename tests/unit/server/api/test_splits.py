@@ -7,25 +7,25 @@ import pytest
 
 import waypost
 from tests.support.native_peer import Peer, refusal
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol import wire
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.identities import Grants
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.versions import V2
 from waypost._server.features.traffic import routing
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost.errors import Invalid, Rejected
 
 SPLIT = "/api/v1/splits/orders"
 ROLLOUT = "/api/v1/rollouts/orders"
 SHARES = {"1": 95.0, "2": 5.0}
 GRANTS = {
-    "admin": Grants(admin=True),
     "provider": Grants(register=("orders",)),
     "ops": Grants(operate=("orders",)),
 }
-TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
 
 
 def rolling(**progress: Any) -> RoutingRule:
@@ -33,26 +33,16 @@ def rolling(**progress: Any) -> RoutingRule:
 
 
 def bearer(name: str) -> dict[str, str]:
-    return {"authorization": f"Bearer {TOKENS[name]}"}
+    return {"authorization": f"Bearer {token_for(name)}"}
 
 
-async def enforce(server: Mounted) -> None:
-    handle = server.features.identities.handle
-    for name, grants in GRANTS.items():
-        await handle(wire.AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
-        PRINCIPAL.set(principal_of(server.server.node, TOKENS["admin"]))
-    await handle(wire.AccessRequest("enforce"))
-    PRINCIPAL.set(None)
-
-
-async def greeted(server: Mounted) -> Peer:
-    host, port = server.server.native_address.rsplit(":", 1)
-    peer = await Peer.connect((host, int(port)), 0)
+async def connect(server: LocalServer) -> Peer:
+    peer = await Peer.connect(server.host_and_port("native"))
     await peer.hello()
     return peer
 
 
-async def test_split_is_set_read_listed_and_removed(server: Mounted) -> None:
+async def test_split_is_set_read_listed_and_removed(server: LocalServer) -> None:
     body = {"shares": SHARES, "allows_pinning": True}
     done = (await server.request(SPLIT, method="PUT", json=body)).json()
 
@@ -64,7 +54,7 @@ async def test_split_is_set_read_listed_and_removed(server: Mounted) -> None:
 
 
 async def test_long_list_is_marked_as_incomplete(
-    server: Mounted, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 150)
     for name in "ba":
@@ -103,10 +93,11 @@ def test_thirds_are_valid_and_become_floats() -> None:
     assert type(routing.validate_rule(RoutingRule({"1": 100})).shares["1"]) is float
 
 
-async def test_operator_and_node_appear_in_the_history_of_a_secured_registry(
-    server: Mounted,
+async def test_history_attributes_splits_to_operator_and_node(
+    server: LocalServer,
 ) -> None:
-    await enforce(server)
+    await enforce(server, GRANTS)
+    PRINCIPAL.set(None)  # The test's own write acts as the node.
     body = {"shares": {"1": 100}}
     await server.request(SPLIT, 403, method="PUT", json=body, headers=bearer("provider"))
     await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))
@@ -122,7 +113,7 @@ async def test_operator_and_node_appear_in_the_history_of_a_secured_registry(
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 20])
-async def test_history_pages_contain_every_change_once(server: Mounted, limit: int) -> None:
+async def test_history_pages_contain_every_change_once(server: LocalServer, limit: int) -> None:
     kinds = "ssiisisssiiis"
     for number, kind in enumerate(kinds):
         await server.features.routing.set_split("other", SHARES)
@@ -146,9 +137,9 @@ async def test_history_pages_contain_every_change_once(server: Mounted, limit: i
     assert of_one.json()["splits"] == []
 
 
-async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
+async def test_rules_are_sent_only_to_watchers_that_opt_in(server: LocalServer) -> None:
     await server.features.routing.set_split("orders", SHARES)
-    old, new = await greeted(server), await greeted(server)
+    old, new = await connect(server), await connect(server)
     old.request(wire.WATCH, wire.Watch("orders"))
     new.request(wire.WATCH, wire.Watch("orders", rule=True))
     kinds = [[frame[0] for frame in await peer.fence()] for peer in (old, new)]
@@ -169,9 +160,9 @@ async def test_only_watchers_that_ask_receive_rules(server: Mounted) -> None:
     new.close()
 
 
-async def test_client_cannot_write_or_displace_a_rollout(server: Mounted) -> None:
+async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) -> None:
     revision = await server.features.routing.write("orders", rolling(state="paused"))
-    peer = await greeted(server)
+    peer = await connect(server)
 
     for command in SetRouting("pay", rolling()), SetRouting("orders", None, revision):
         assert (await peer.fault(peer.request(wire.WRITE, [command]))).field == "rule"
@@ -180,23 +171,22 @@ async def test_client_cannot_write_or_displace_a_rollout(server: Mounted) -> Non
     peer.close()
 
 
-async def test_rule_change_ends_a_blocking_query(server: Mounted) -> None:
+async def test_rule_change_ends_a_blocking_query(server: LocalServer) -> None:
     await server.register("orders", "o-1")
-    path, watches = "/v1/health/service/orders", server.server.node.observers.watches
+    path, watches = "/v1/health/service/orders", server.node.observers.watches
     index = (await server.request(path)).headers["x-consul-index"]
     before = len(watches)
     blocked = asyncio.create_task(server.request(f"{path}?index={index}"))
-    while len(watches) == before:
-        await asyncio.sleep(0.001)
+    await wait_until(lambda: len(watches) > before, "the query is blocked")
 
     revision = await server.features.routing.set_split("orders", SHARES)
 
     assert (await blocked).headers["x-consul-index"] == str(revision)
 
 
-async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: Mounted) -> None:
-    server.server.node.catalog.version = V2
-    async with waypost.connect(server.server.native_address, cache_dir=None) as registry:
+async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: LocalServer) -> None:
+    server.node.catalog.version = V2
+    async with waypost.connect(server.native_address, cache_dir=None) as registry:
         with pytest.raises(Rejected, match="cluster upgrade"):
             await registry.splits()
         with pytest.raises(Rejected, match="cluster upgrade"):
@@ -204,17 +194,17 @@ async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: Mou
     await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
 
 
-async def test_rule_of_a_service_without_instances_does_not_make_it_missing(
-    server: Mounted,
+async def test_rule_without_instances_is_not_a_missing_service(
+    server: LocalServer,
 ) -> None:
     await server.features.routing.set_split("orders", SHARES)
 
     assert (await server.request("/api/v1/overview")).json()["matching"] == 0
 
 
-async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> None:
+async def test_only_operators_see_the_disputing_consumer(server: LocalServer) -> None:
     await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
-    await enforce(server)
+    await enforce(server, GRANTS)
 
     async def shows(name: str, path: str) -> bool:
         response = await server.request(path, headers=bearer(name))
@@ -225,11 +215,11 @@ async def test_only_operators_see_who_disputes_a_rollout(server: Mounted) -> Non
         assert not await shows("provider", path)
 
 
-async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: Mounted) -> None:
+async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: LocalServer) -> None:
     await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
 
     await server.request(ROLLOUT, method="POST", json={"action": "resume"})
 
-    rollout = server.server.node.catalog.routing_rules["orders"].rollout
+    rollout = server.node.catalog.routing_rules["orders"].rollout
     assert rollout is not None
     assert (rollout.state, rollout.overruled, rollout.disputed_by) == ("running", ("mallory",), "")

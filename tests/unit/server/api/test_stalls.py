@@ -11,8 +11,9 @@ from urllib.request import urlopen
 import pytest
 
 from benchmarks.stalls import SHAPES, longest_stall_ms, stalls_ms
-from tests.unit.server.api.consul.test_blocking_queries import index_of, until, waits_of
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import index_of, waits_of
 from waypost._protocol.commands import Command, PutKey, Register, SetHealth
 from waypost._protocol.queries import select
 from waypost._server.cluster.startup import NodeConfig
@@ -30,7 +31,7 @@ def without_gc() -> Iterator[None]:
     gc.enable()
 
 
-async def fill(server: Mounted, count: int) -> None:
+async def fill(server: LocalServer, count: int) -> None:
     commands: list[Command] = [
         Register(Instance("web", f"i{n}", f"127.1.{n >> 8}.{n & 255}", 80, tags=(f"t{n % 2}",)))
         for n in range(count)
@@ -47,16 +48,16 @@ async def fill(server: Mounted, count: int) -> None:
         "kv/web?recurse",
     ],
 )
-async def test_one_change_wakes_many_queries_in_slices(server: Mounted, path: str) -> None:
+async def test_one_change_wakes_many_queries_in_slices(server: LocalServer, path: str) -> None:
     await fill(server, 200)
     await server.registry.write([PutKey(f"web/{n}", bytes(100)) for n in range(1_000)])
     index = await index_of(server, f"/v1/{path.format(number=0)}")
-    host, _, port = server.server.http_address.rpartition(":")
+    host, _, port = server.http_address.rpartition(":")
     connections = [await asyncio.open_connection(host, port) for _ in range(200)]
     for number, (_, writer) in enumerate(connections):
         target = f"/v1/{path.format(number=number)}&index={index}"
         writer.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-    await until(lambda: len(waits_of(server)) == len(connections))
+    await wait_until(lambda: len(waits_of(server)) == len(connections), "all queries are blocked")
 
     scheduler().reset_stalls()
     await server.registry.write([SetHealth("web", "i0", "warning"), PutKey("web/0", b"new")])
@@ -69,7 +70,7 @@ async def test_one_change_wakes_many_queries_in_slices(server: Mounted, path: st
     assert stall_ms < STALL_MS_MAX
 
 
-async def test_large_service_resolves_like_a_small_one(server: Mounted) -> None:
+async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> None:
     await fill(server, 1_500)
     await server.registry.write([SetHealth("web", f"i{n}", "critical") for n in range(0, 1_500, 7)])
     reads = server.registry.unfiltered
@@ -86,12 +87,12 @@ async def test_large_service_resolves_like_a_small_one(server: Mounted) -> None:
 async def test_long_audit_lines_are_listed_in_slices(tmp_path: Path) -> None:
     did = [{"what": "register", "service": "web", "id": f"i{n}", "port": n} for n in range(2_000)]
     line = json.dumps({"time": "2999", "revision": 1, "did": did}, separators=(",", ":"))
-    async with mounted(NodeConfig(data_dir=str(tmp_path))) as server:
+    async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
         (tmp_path / "audit").mkdir(exist_ok=True)
         (tmp_path / "audit" / f"{1:020}.jsonl").write_text(f"{line}\n" * 200)
 
         def read() -> None:
-            with urlopen(f"http://{server.server.http_address}/api/v1/audit") as response:
+            with urlopen(f"http://{server.http_address}/api/v1/audit") as response:
                 assert len(response.read()) > 200 * len(line)
 
         stall_ms = await longest_stall_ms(read)
@@ -99,7 +100,7 @@ async def test_long_audit_lines_are_listed_in_slices(tmp_path: Path) -> None:
     assert stall_ms < STALL_MS_MAX
 
 
-async def test_filter_with_many_patterns_is_rejected(server: Mounted) -> None:
+async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> None:
     pytest.importorskip("re2")
     expression = " or ".join(["Service.ID matches a"] * 9)
 
@@ -119,7 +120,7 @@ async def test_filter_with_many_patterns_is_rejected(server: Mounted) -> None:
 )
 @pytest.mark.timeout(300)
 async def test_no_operation_stalls_the_loop(shape: str, count: int, only: str) -> None:
-    found = await stalls_ms(shape, count, only)
+    stalls = await stalls_ms(shape, count, only)
 
-    assert found
-    assert {name: stall_ms for name, stall_ms in found.items() if stall_ms > STALL_MS_MAX} == {}
+    assert stalls
+    assert {name: stall_ms for name, stall_ms in stalls.items() if stall_ms > STALL_MS_MAX} == {}

@@ -16,25 +16,25 @@ from rich.console import Console
 
 import waypost
 from tests.support.native_peer import Peer
-from tests.unit.integrations.replicas import until
-from tests.unit.server.api.mounted import Mounted, mounted
-from tests.unit.server.api.rest.test_metrics import parsed
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
+from tests.unit.server.api.exposition import parse_metrics
+from tests.unit.server.api.tokens import enforce, token_for
 from waypost._cli import top
 from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.identities import Grants
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 
-class Lab:
+class TrafficHarness:
     """A node with the service "orders", and the counts that it has received."""
 
-    def __init__(self, there: Mounted) -> None:
-        self.there, self.traffic = there, there.server.features.traffic
-        self.address = str(there.server.native_address)
+    def __init__(self, server: LocalServer) -> None:
+        self.server, self.traffic = server, server.features.traffic
+        self.address = str(server.native_address)
         self.seen: list[tuple[str, str, dict[str, Counts]]] = []
         self.traffic.on_counts.append(lambda *each: self.seen.append(each))
 
@@ -42,24 +42,23 @@ class Lab:
         """Move the clock to the time at which the current slot is complete."""
         slot, elapsed_s = divmod(self.traffic._now_s(), SLOT_S)
         self.traffic._offset_s += SLOT_S - elapsed_s + 7.1
-        await until(lambda: self.traffic.store.end > slot)
+        await wait_until(lambda: self.traffic.store.end > slot, "the slot is closed")
 
     async def get(self, path: str, status: int = 200, token: str = "") -> Any:
         headers = {"authorization": f"Bearer {token}"} if token else {}
-        return (await self.there.request(f"/api/v1/{path}", status, headers=headers)).json()
+        return (await self.server.request(f"/api/v1/{path}", status, headers=headers)).json()
 
     async def peer(self, token: str = "") -> Peer:
-        host, _, port = self.address.rpartition(":")
-        peer = await Peer.connect((host, int(port)), 0)
+        peer = await Peer.connect(self.server.host_and_port("native"))
         await peer.hello(token=token)
         return peer
 
 
 @asynccontextmanager
-async def opened(**options: Any) -> AsyncIterator[Lab]:
-    async with mounted(**options) as there:
-        await there.register("orders", "o-1", version="1", host="127.1.0.1", incarnation=7)
-        yield Lab(there)
+async def traffic_harness(**options: Any) -> AsyncIterator[TrafficHarness]:
+    async with running_server(**options) as server:
+        await server.register("orders", "o-1", version="1", host="127.1.0.1", incarnation=7)
+        yield TrafficHarness(server)
 
 
 async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> None:
@@ -77,20 +76,23 @@ def rendered(screen: Any) -> list[list[str]]:
 
 async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_SERVICE", "shop")
-    async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
-        assert (await lab.get("overview"))["services"][0]["traffic"] is None
-        assert (await lab.get("traffic/orders"))["current"] is None
+    async with (
+        traffic_harness() as harness,
+        waypost.connect(harness.address, cache_dir=None) as registry,
+    ):
+        assert (await harness.get("overview"))["services"][0]["traffic"] is None
+        assert (await harness.get("traffic/orders"))["current"] is None
         await make_calls(registry, 15, 5)
         core = core_of(registry)
         assert core.traffic is not None
         core._client_loop.call(core.traffic.report)
-        await until(lambda: lab.seen)
-        await lab.close_slots()
+        await wait_until(lambda: harness.seen, "the node has a report")
+        await harness.close_slots()
 
-        overview, graph = await lab.get("overview"), await lab.get("graph")
-        service = await lab.get("traffic/orders")
+        overview, graph = await harness.get("overview"), await harness.get("graph")
+        service = await harness.get("traffic/orders")
         for figures in (
-            (await lab.get("traffic"))["services"]["orders"],
+            (await harness.get("traffic"))["services"]["orders"],
             overview["services"][0]["traffic"],
             graph["dependencies"][0]["traffic"],
             *(service[rows][0]["current"] for rows in ("versions", "instances", "consumers")),
@@ -106,8 +108,10 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
         now = msgspec.json.decode(await core.inspect(wire.Inspect("overview")), type=Overview)
         assert [line[0] for line in rendered(top._screen(now, [])) if "25.0%" in line] == ["orders"]
 
-        text = (await lab.there.request("/metrics")).text
-        samples = {k: v for family in parsed(text).values() for k, v in family.samples.items()}
+        text = (await harness.server.request("/metrics")).text
+        samples = {
+            k: v for family in parse_metrics(text).values() for k, v in family.samples.items()
+        }
         labels = frozenset({"service": "orders", "version": "1"}.items())
         names = ("requests_total", "errors_total", "latency_seconds_count")
         assert [samples[f"waypost_traffic_{name}", labels] for name in names] == [20, 5, 15]
@@ -117,76 +121,92 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
             await asyncio.to_thread(subprocess.run, check, input=own.encode(), check=True)
 
 
-async def test_client_reports_at_the_nodes_pace_and_only_after_calls() -> None:
-    async with opened() as lab:
-        lab.traffic.shortest_s = 0.01
-        async with waypost.connect(lab.address, cache_dir=None) as registry:
+async def test_client_reports_at_node_pace_and_only_after_calls() -> None:
+    async with traffic_harness() as harness:
+        harness.traffic.shortest_s = 0.01
+        async with waypost.connect(harness.address, cache_dir=None) as registry:
             reporter = core_of(registry).traffic
             assert reporter is not None
             await registry.service("orders").ready()
             assert reporter._timer is None
 
             await make_calls(registry, 1)
-            await until(lambda: lab.seen and reporter._interval_s == 0.01)
+            await wait_until(
+                lambda: harness.seen and reporter._interval_s == 0.01,
+                "the client adopts the interval",
+            )
             assert (reporter._timer, reporter.is_scheduled) == (None, False)
 
             reporter._interval_s = 3_600
             await make_calls(registry, 2)
-        await until(lambda: len(lab.seen) == 2)  # Closing the client sends the rest.
-        assert [by_version["1"].requests for *_, by_version in lab.seen] == [1, 2]
+        await wait_until(
+            lambda: len(harness.seen) == 2, "the node has both reports"
+        )  # Closing the client sends the rest.
+        assert [by_version["1"].requests for *_, by_version in harness.seen] == [1, 2]
 
 
 async def test_attempt_counts_for_the_version_at_its_start() -> None:
-    async with opened() as lab, waypost.connect(lab.address, cache_dir=None) as registry:
+    async with (
+        traffic_harness() as harness,
+        waypost.connect(harness.address, cache_dir=None) as registry,
+    ):
         service, reporter = registry.service("orders"), core_of(registry).traffic
         assert reporter is not None
         await make_calls(registry, 1)  # The first call is reported immediately.
-        await until(lambda: lab.seen)
+        await wait_until(lambda: harness.seen, "the node has a report")
         async with service.call():
-            await lab.there.register("orders", "o-1", version="2", host="127.1.0.1", incarnation=7)
-            await until(lambda: service.instances[0].version == "2")
+            await harness.server.register(
+                "orders", "o-1", version="2", host="127.1.0.1", incarnation=7
+            )
+            await wait_until(
+                lambda: service.instances[0].version == "2", "the client sees the new version"
+            )
 
         assert [version for _, _, version, *_ in reporter.attempts] == ["1"]
 
 
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with opened() as lab:
-        lab.traffic.shortest_s = 0.01
+    async with traffic_harness() as harness:
+        harness.traffic.shortest_s = 0.01
         monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0.05)
         async with (
-            waypost.connect(lab.address, cache_dir=None) as registry,
+            waypost.connect(harness.address, cache_dir=None) as registry,
             registry.service("orders").call(),
         ):
-            await until(lambda: lab.seen)
-            await lab.close_slots()
-            seen = msgspec.convert(await lab.get("traffic/orders"), ServiceTraffic)
+            await wait_until(lambda: harness.seen, "the node has a report")
+            await harness.close_slots()
+            seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
             lines = rendered(top._traffic_screen("orders", seen))
             assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
-            assert "waypost_traffic_overdue_total{" in (await lab.there.request("/metrics")).text
-            await lab.there.register("billing", "b-1")
+            assert (
+                "waypost_traffic_overdue_total{" in (await harness.server.request("/metrics")).text
+            )
+            await harness.server.register("billing", "b-1")
             billing = [InstanceCounts("b-1", "", Counts(1))]
-            lab.traffic.report("", TrafficReport("shop", 1, {"billing": billing}))
-            lab.seen.pop()
-            await lab.close_slots()
-            services = (await lab.get("overview"))["services"]
+            harness.traffic.report("", TrafficReport("shop", 1, {"billing": billing}))
+            harness.seen.pop()
+            await harness.close_slots()
+            services = (await harness.get("overview"))["services"]
             assert [each["traffic"]["overdue"] for each in services] == [1, 0]
-        await until(lambda: len(lab.seen) == 2)
-        counts = [by_version["1"] for *_, by_version in lab.seen]
+        await wait_until(lambda: len(harness.seen) == 2, "the node has both reports")
+        counts = [by_version["1"] for *_, by_version in harness.seen]
         assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]
 
 
-async def test_pinned_calls_are_in_the_figures_but_do_not_reach_rollouts() -> None:
-    async with opened() as lab:
-        async with waypost.connect(lab.address, cache_dir=None) as registry:
+async def test_pinned_calls_are_counted_but_not_used_by_rollouts() -> None:
+    async with traffic_harness() as harness:
+        async with waypost.connect(harness.address, cache_dir=None) as registry:
             await registry.split("orders", {"1": 100}, allows_pinning=True)
             transport = waypost.httpx.AsyncTransport(waypost.Balancer(registry, max_attempts=1))
             async with httpx.AsyncClient(transport=transport) as client:
                 for headers in ({}, {"waypost-version": "1"}, {"waypost-version": "1"}):
                     with suppress(httpx.ConnectError):
                         await client.get("http://orders/", headers=headers)
-        own = lab.traffic.store.own_counts
-        await until(lambda: sum(counts.requests for *_, counts in own()) == 3)
-        assert sum(c.requests for *_, by_version in lab.seen for c in by_version.values()) == 1
+        own = harness.traffic.store.own_counts
+        await wait_until(
+            lambda: sum(counts.requests for *_, counts in own()) == 3, "all calls are counted"
+        )
+        assert sum(c.requests for *_, by_version in harness.seen for c in by_version.values()) == 1
 
 
 async def test_counts_from_an_outage_are_dropped() -> None:
@@ -213,56 +233,57 @@ call() if os.fork() == 0 else os.wait()
 
 
 async def test_parent_and_child_report_their_own_calls_at_exit() -> None:
-    async with opened() as lab:
-        command = [sys.executable, "-W", "ignore", "-c", FORKS, lab.address]
+    async with traffic_harness() as harness:
+        command = [sys.executable, "-W", "ignore", "-c", FORKS, harness.address]
         await asyncio.to_thread(subprocess.run, command, check=True)
-        await until(lambda: not lab.there.server.node.clients.connections)
+        await wait_until(
+            lambda: not harness.server.node.clients.connections, "all clients have disconnected"
+        )
 
-        assert [by_version["1"].requests for *_, by_version in lab.seen] == [1, 1]
+        assert [by_version["1"].requests for *_, by_version in harness.seen] == [1, 1]
 
 
 @pytest.mark.parametrize("by", ["option", "variable", "node"])
 async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if by == "variable":
         monkeypatch.setenv("WAYPOST_REPORT_TRAFFIC", "0")
-    async with opened(traffic=by != "node") as lab:
+    async with traffic_harness(traffic=by != "node") as harness:
         received = list[object]()
-        monkeypatch.setattr(lab.traffic, "report", lambda *report: received.append(report))
+        monkeypatch.setattr(harness.traffic, "report", lambda *report: received.append(report))
         option = False if by == "option" else None
-        async with waypost.connect(lab.address, cache_dir=None, report_traffic=option) as registry:
+        async with waypost.connect(
+            harness.address, cache_dir=None, report_traffic=option
+        ) as registry:
             await make_calls(registry, 3)
-        await until(lambda: not lab.there.server.node.clients.connections)
+        await wait_until(
+            lambda: not harness.server.node.clients.connections, "the client has disconnected"
+        )
 
         assert not received
-        assert (await lab.get("traffic"))["is_collected"] == (by != "node")
+        assert (await harness.get("traffic"))["is_collected"] == (by != "node")
 
 
 async def test_reporting_and_reading_follow_the_grants() -> None:
     grants = {
-        "ann": Grants(admin=True),
         "shop": Grants(resolve=("orders",)),
         "oncall": Grants(operate=("orders",)),
         "other": Grants(resolve=("billing",)),
     }
-    tokens = {name: token_of(name.encode().ljust(32, b".")) for name in grants}
-    async with opened() as lab:
-        await lab.there.register("billing", "b-1", host="127.1.0.1")
-        handle = lab.there.features.identities.handle
-        for name, each in grants.items():
-            await handle(wire.AccessRequest("allow", name, each, sha256_of(tokens[name])))
-            PRINCIPAL.set(principal_of(lab.there.server.node, tokens["ann"]))
-        await handle(wire.AccessRequest("enforce"))
+    tokens = {name: token_for(name) for name in ("ann", *grants)}
+    async with traffic_harness() as harness:
+        await harness.server.register("billing", "b-1", host="127.1.0.1")
+        await enforce(harness.server, grants)
 
-        peer = await lab.peer(tokens["shop"])
+        peer = await harness.peer(tokens["shop"])
         rows = {"billing": [("b-1", "", Counts(7))], "Orders": [("o-1", "1", Counts(9))]}
         fault = await peer.fault(peer.request(wire.TRAFFIC, ("claimed", 1, rows)))
         peer.abort()
         assert fault.code == "denied"
-        assert lab.seen == [("shop", "orders", {"1": Counts(9)})]
-        await lab.close_slots()
+        assert harness.seen == [("shop", "orders", {"1": Counts(9)})]
+        await harness.close_slots()
 
         async def consumers(name: str) -> list[str] | None:
-            rows = (await lab.get("traffic/orders", 200, tokens[name]))["consumers"]
+            rows = (await harness.get("traffic/orders", 200, tokens[name]))["consumers"]
             return rows and [row["consumer"] for row in rows]
 
         assert [await consumers(name) for name in ("ann", "oncall", "shop")] == [
@@ -270,7 +291,7 @@ async def test_reporting_and_reading_follow_the_grants() -> None:
             ["?"],
             None,
         ]
-        await lab.get("traffic/orders", 403, tokens["other"])
-        assert not (await lab.get("traffic", 200, tokens["other"]))["services"]
+        await harness.get("traffic/orders", 403, tokens["other"])
+        assert not (await harness.get("traffic", 200, tokens["other"]))["services"]
         headers = {"authorization": f"Bearer {tokens['other']}"}
-        assert "orders" not in (await lab.there.request("/metrics", headers=headers)).text
+        assert "orders" not in (await harness.server.request("/metrics", headers=headers)).text

@@ -6,27 +6,27 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._server.api.consul.names import is_plain_id, qualified_id
 from waypost.model import validate_instance_id
 
-ON = {"x-waypost-node": "web-1"}
+ON_WEB_1 = {"x-waypost-node": "web-1"}
 REGISTER = "/v1/agent/service/register"
 texts = st.text(min_size=1, max_size=40)
 
 
-async def register(server: Mounted, body: dict[str, Any], **options: Any) -> None:
+async def register(server: LocalServer, body: dict[str, Any], **options: Any) -> None:
     await server.request(REGISTER, method="PUT", json=body, **options)
 
 
-async def services(server: Mounted, **options: Any) -> set[str]:
+async def services(server: LocalServer, **options: Any) -> set[str]:
     return set((await server.request("/v1/agent/services", **options)).json())
 
 
-async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> None:
+async def test_same_id_on_two_nodes_is_two_instances(server: LocalServer) -> None:
     await register(server, {"ID": "web", "Name": "web", "Address": "10.0.0.1", "Port": 1})
     await register(
-        server, {"ID": "web", "Name": "web", "Address": "10.0.0.2", "Port": 1}, headers=ON
+        server, {"ID": "web", "Name": "web", "Address": "10.0.0.2", "Port": 1}, headers=ON_WEB_1
     )
     other = {"params": {"node": "web-2"}}
     await register(server, {"ID": "web", "Name": "web", "Address": "10.0.0.3", "Port": 1}, **other)
@@ -40,27 +40,29 @@ async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> Non
         "web@web-1",
         "web@web-2",
     }
-    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON)
+    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON_WEB_1)
     left = (await server.request("/v1/health/service/web")).json()
     assert [each["Node"]["Node"] for each in left] == ["local", "web-2"]
 
 
-async def test_each_node_sees_and_changes_only_its_own(server: Mounted) -> None:
-    await register(server, {"Name": "web", "Check": {"TTL": "1h"}}, headers=ON)
+async def test_agent_endpoints_are_scoped_to_their_node(server: LocalServer) -> None:
+    await register(server, {"Name": "web", "Check": {"TTL": "1h"}}, headers=ON_WEB_1)
     await register(server, {"Name": "db"})
 
     assert await services(server) == {"db"}
-    assert await services(server, headers=ON) == {"web"}
+    assert await services(server, headers=ON_WEB_1) == {"web"}
     assert (await server.request("/v1/agent/checks")).json() == {}
-    assert set((await server.request("/v1/agent/checks", headers=ON)).json()) == {"service:web"}
+    assert set((await server.request("/v1/agent/checks", headers=ON_WEB_1)).json()) == {
+        "service:web"
+    }
     await server.request("/v1/agent/service/deregister/web", 404, method="PUT")
     await server.request("/v1/agent/check/pass/service:web", 404, method="PUT")
-    await server.request("/v1/agent/check/pass/service:web", method="PUT", headers=ON)
-    self_ = (await server.request("/v1/agent/self", headers=ON)).json()
+    await server.request("/v1/agent/check/pass/service:web", method="PUT", headers=ON_WEB_1)
+    self_ = (await server.request("/v1/agent/self", headers=ON_WEB_1)).json()
     assert self_["Config"]["NodeName"] == "web-1"
 
 
-async def test_an_id_that_moves_to_another_name_leaves_the_old_one(server: Mounted) -> None:
+async def test_reusing_an_id_for_another_service_removes_the_old_one(server: LocalServer) -> None:
     await register(server, {"ID": "one", "Name": "old"})
     await register(server, {"ID": "one", "Name": "new"})
 
@@ -68,23 +70,23 @@ async def test_an_id_that_moves_to_another_name_leaves_the_old_one(server: Mount
     assert list(server.registry.unfiltered.catalog.service_names()) == ["new"]
 
 
-async def test_a_node_is_known_while_it_has_services(server: Mounted) -> None:
-    await register(server, {"Name": "web"}, headers=ON)
+async def test_node_is_listed_while_it_has_services(server: LocalServer) -> None:
+    await register(server, {"Name": "web"}, headers=ON_WEB_1)
     nodes = (await server.request("/v1/catalog/nodes")).json()
     assert {each["Node"]: each["Address"] for each in nodes} == {
         "local": "127.0.0.1",
         "web-1": "127.0.0.1",
     }
 
-    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON)
+    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON_WEB_1)
 
     nodes = (await server.request("/v1/catalog/nodes")).json()
     assert [each["Node"] for each in nodes] == ["local"]
 
 
-async def test_a_node_with_a_check_and_no_service_is_known(server: Mounted) -> None:
+async def test_node_with_only_a_check_is_listed(server: LocalServer) -> None:
     check = {"Name": "disk", "TTL": "1h", "Status": "passing"}
-    await server.request("/v1/agent/check/register", method="PUT", json=check, headers=ON)
+    await server.request("/v1/agent/check/register", method="PUT", json=check, headers=ON_WEB_1)
 
     nodes = (await server.request("/v1/catalog/nodes")).json()
     assert [each["Node"] for each in nodes] == ["local", "web-1"]
@@ -92,7 +94,7 @@ async def test_a_node_with_a_check_and_no_service_is_known(server: Mounted) -> N
     assert [each["CheckID"] for each in checks] == ["disk", "serfHealth"]
 
 
-async def test_ids_that_waypost_has_not_are_found_again(server: Mounted) -> None:
+async def test_ids_outside_the_waypost_alphabet_round_trip(server: LocalServer) -> None:
     for service_id in ("_nomad-task-1", "a/b c", "é", "x" * 200):
         await register(server, {"ID": service_id, "Name": "web", "Port": 1})
     assert await services(server) == {"_nomad-task-1", "a/b c", "é", "x" * 200}
@@ -104,7 +106,7 @@ async def test_ids_that_waypost_has_not_are_found_again(server: Mounted) -> None
     assert await services(server) == set()
 
 
-async def test_an_address_that_is_the_nodes_comes_back_if_it_was_given(server: Mounted) -> None:
+async def test_address_is_shown_only_if_it_was_registered(server: LocalServer) -> None:
     await register(server, {"Name": "a", "Address": "127.0.0.1", "Port": 1})
     await register(server, {"Name": "b", "Port": 1})
 
@@ -115,19 +117,19 @@ async def test_an_address_that_is_the_nodes_comes_back_if_it_was_given(server: M
 
 
 @given(texts, texts)
-def test_every_id_on_every_node_is_an_instance_id(service_id: str, node: str) -> None:
+def test_qualified_id_is_a_valid_instance_id(service_id: str, node: str) -> None:
     validate_instance_id(qualified_id(service_id, node))
     if is_plain_id(service_id):
         validate_instance_id(service_id)
 
 
 @given(st.lists(st.tuples(texts, texts), unique=True, max_size=8))
-def test_no_two_services_of_nodes_share_an_instance_id(pairs: list[tuple[str, str]]) -> None:
+def test_qualified_ids_are_unique(pairs: list[tuple[str, str]]) -> None:
     assert len({qualified_id(*pair) for pair in pairs}) == len(pairs)
 
 
 @given(st.text("a@", min_size=1, max_size=4), st.text("a@", min_size=1, max_size=4))
-def test_a_plain_id_is_no_other_services(service_id: str, node: str) -> None:
+def test_qualified_id_never_equals_a_plain_id(service_id: str, node: str) -> None:
     for other in ("a", "a@a", "@a", "aa"):
         if is_plain_id(other):
             assert qualified_id(service_id, node) != other
@@ -141,7 +143,7 @@ def test_a_plain_id_is_no_other_services(service_id: str, node: str) -> None:
         ("session/create", "ServiceChecks"),
     ],
 )
-async def test_long_list_of_objects_is_rejected(server: Mounted, path: str, field: str) -> None:
+async def test_long_list_of_objects_is_rejected(server: LocalServer, path: str, field: str) -> None:
     body = {"Name": "web", "Node": "m1", "Address": "127.0.0.1", field: [{}] * 257}
 
     response = await server.request(f"/v1/{path}", 400, method="PUT", json=body)

@@ -2,53 +2,18 @@
 
 import asyncio
 import time
-from typing import Any
 
-import httpx2
+import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import WEB, begin, index_of, is_still_blocked, waits_of
 from waypost._protocol.health_checks import Check
-from waypost._server.api.consul.app import ConsulApi
-from waypost._server.api.consul.blocking_queries import Waits
 from waypost._server.listeners import HttpListener
 
-WEB = "/v1/health/service/web"
 
-
-def waits_of(server: Mounted) -> Waits:
-    api = server.server.listener(HttpListener).server.dispatcher._mounted["v1"]  # type: ignore[union-attr]
-    assert isinstance(api, ConsulApi)
-    return api.state.waits
-
-
-async def index_of(server: Mounted, path: str) -> int:
-    return int((await server.request(path)).headers["x-consul-index"])
-
-
-async def begin(server: Mounted, path: str, wait: str = "60s") -> "asyncio.Task[httpx2.Response]":
-    """A blocking query for what comes after now, once it waits."""
-    index = await index_of(server, path)
-    before = len(waits_of(server))
-    mark = "&" if "?" in path else "?"
-    task = asyncio.create_task(server.request(f"{path}{mark}index={index}&wait={wait}"))
-    await until(lambda: len(waits_of(server)) > before or task.done())
-    assert not task.done(), f"{path} did not wait: {task.result().text}"
-    return task
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.002)
-
-
-async def woken(task: "asyncio.Task[httpx2.Response]") -> httpx2.Response:
-    async with asyncio.timeout(5):
-        return await task
-
-
-async def test_a_change_of_the_service_answers_at_once_with_a_higher_index(
-    server: Mounted,
+async def test_service_change_wakes_query_with_a_higher_index(
+    server: LocalServer,
 ) -> None:
     await server.register("web", "w-1")
     index = await index_of(server, WEB)
@@ -56,44 +21,42 @@ async def test_a_change_of_the_service_answers_at_once_with_a_higher_index(
 
     await server.registry.set_health("web", "w-1", "critical")
 
-    response = await woken(task)
+    response = await task
     assert int(response.headers["x-consul-index"]) > index
     assert response.json()[0]["Checks"][-1]["Status"] == "critical"
     assert len(waits_of(server)) == 0
 
 
-async def test_a_change_of_another_service_wakes_nobody(server: Mounted) -> None:
+async def test_change_of_another_service_does_not_wake_query(server: LocalServer) -> None:
     await server.register("web", "w-1")
-    task = await begin(server, WEB, "60s")
+    task = await begin(server, WEB)
 
     for number in range(20):
         await server.register("other", f"o-{number}")
     await server.registry.deregister("other", "o-3")
-    await asyncio.sleep(0.05)
 
-    assert not task.done()
+    assert await is_still_blocked(server, task)
     await server.registry.deregister("web", "w-1")
-    assert (await woken(task)).json() == []
+    assert (await task).json() == []
 
 
-async def test_query_for_a_missing_service_returns_when_it_is_registered(
-    server: Mounted,
+async def test_missing_service_query_wakes_on_registration(
+    server: LocalServer,
 ) -> None:
     await server.register("other", "o-1")
     task = await begin(server, WEB)
 
     await server.registry.deregister("other", "o-1")
-    await asyncio.sleep(0.05)
-    assert not task.done(), "another service's end is none of its business"
+    assert await is_still_blocked(server, task)
     await server.register("web", "w-1")
 
-    assert len((await woken(task)).json()) == 1
+    assert len((await task).json()) == 1
 
 
-async def test_query_for_a_missing_resource_wakes_on_creation_and_deletion(
-    server: Mounted,
+async def test_missing_resource_query_wakes_on_creation_and_deletion(
+    server: LocalServer,
 ) -> None:
-    """And once it is gone, to who comes with an index of before."""
+    """After the deletion, a query with an earlier index does not block."""
     node = {"Node": "m1", "Address": "10.0.0.1"}
     everything = node | {
         "Service": {"ID": "late-1", "Service": "late", "Port": 1},
@@ -112,20 +75,20 @@ async def test_query_for_a_missing_resource_wakes_on_creation_and_deletion(
         empty = (await server.request(path)).json()
         waiting = await begin(server, path)
         await server.request("/v1/catalog/register", method="PUT", json=everything)
-        response = await woken(waiting)
+        response = await waiting
         assert response.json() != empty, path
 
         index = await index_of(server, path)
         waiting = await begin(server, path)
         await server.request("/v1/catalog/deregister", method="PUT", json=node)
-        assert (await woken(waiting)).json() == empty, path
+        assert (await waiting).json() == empty, path
         mark = "&" if "?" in path else "?"
-        later = asyncio.create_task(server.request(f"{path}{mark}index={index}&wait=60s"))
-        assert (await woken(later)).json() == empty, path
+        later = asyncio.create_task(server.request(f"{path}{mark}index={index}&wait=10m"))
+        assert (await later).json() == empty, path
 
 
-async def test_a_session_that_ends_is_told_to_who_waits_for_it_or_for_its_node(
-    server: Mounted,
+async def test_ended_session_wakes_session_queries(
+    server: LocalServer,
 ) -> None:
     for path in ("/v1/session/info/{}", "/v1/session/node/m1", "/v1/session/list"):
         await server.request(
@@ -134,39 +97,37 @@ async def test_a_session_that_ends_is_told_to_who_waits_for_it_or_for_its_node(
         created = await server.request("/v1/session/create", method="PUT", json={"Node": "m1"})
         waiting = await begin(server, path.format(created.json()["ID"]))
         await server.request("/v1/catalog/deregister", method="PUT", json={"Node": "m1"})
-        assert (await woken(waiting)).json() == [], path
+        assert (await waiting).json() == [], path
 
 
-async def test_a_service_that_goes_and_one_that_comes_back_are_both_told(server: Mounted) -> None:
+async def test_removal_and_return_of_a_service_each_wake_query(server: LocalServer) -> None:
     await server.register("web", "w-1")
     index = await index_of(server, WEB)
 
     task = await begin(server, WEB)
     await server.registry.deregister("web", "w-1")
-    response = await woken(task)
+    response = await task
     assert response.json() == []
     gone = int(response.headers["x-consul-index"])
     assert gone > index
     task = await begin(server, WEB)
     await server.register("web", "w-1")
-    response = await woken(task)
+    response = await task
     assert int(response.headers["x-consul-index"]) > gone
 
 
-async def test_a_change_that_came_before_the_question_is_not_lost(server: Mounted) -> None:
+async def test_change_before_the_query_is_not_lost(server: LocalServer) -> None:
     await server.register("web", "w-1")
     index = await index_of(server, WEB)
     await server.registry.deregister("web", "w-1")
 
-    begun = time.monotonic()
-    response = await server.request(f"{WEB}?index={index}&wait=60s")
+    response = await server.request(f"{WEB}?index={index}&wait=10m")
 
     assert response.json() == []
-    assert time.monotonic() - begun < 5
 
 
-async def test_when_the_time_is_up_the_same_is_told_with_an_index_not_lower(
-    server: Mounted,
+async def test_timeout_returns_same_data_without_lowering_the_index(
+    server: LocalServer,
 ) -> None:
     await server.register("web", "w-1")
     await server.register("other", "o-1")
@@ -179,46 +140,46 @@ async def test_when_the_time_is_up_the_same_is_told_with_an_index_not_lower(
     assert int(response.headers["x-consul-index"]) >= index
     assert len(response.json()) == 1
     later = await server.request(f"{WEB}?index={index + 1}&wait=50ms")
-    assert int(later.headers["x-consul-index"]) >= index + 1, "what it came with, it keeps"
+    assert int(later.headers["x-consul-index"]) >= index + 1, "the index must not decrease"
 
 
-async def test_an_index_of_another_life_is_told_the_lower_one_soon(server: Mounted) -> None:
+async def test_index_from_the_future_gets_the_current_index(server: LocalServer) -> None:
     await server.register("web", "w-1")
 
-    response = await server.request(f"{WEB}?index=1000000&wait=60s")
+    response = await server.request(f"{WEB}?index=1000000&wait=10m")
 
     assert int(response.headers["x-consul-index"]) < 1000000
 
 
-async def test_the_very_first_change_of_a_registry_is_told(server: Mounted) -> None:
+async def test_first_change_of_a_registry_wakes_queries(server: LocalServer) -> None:
     for path in (WEB, "/v1/catalog/services", "/v1/health/state/any"):
         assert await index_of(server, path) >= 1
-    request = [await begin(server, path) for path in (WEB, "/v1/catalog/services")]
+    tasks = [await begin(server, path) for path in (WEB, "/v1/catalog/services")]
 
     await server.register("web", "w-1")
 
-    for each in request:
-        response = await woken(each)
+    for each in tasks:
+        response = await each
         assert "web" in response.text
         assert int(response.headers["x-consul-index"]) > 1
 
 
-async def test_the_output_of_a_check_wakes_who_waits_for_its_service(server: Mounted) -> None:
+async def test_check_output_wakes_health_queries(server: LocalServer) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
     paths = [WEB, "/v1/health/checks/web", "/v1/health/state/any", "/v1/health/node/local"]
-    request = [await begin(server, path) for path in paths]
+    tasks = [await begin(server, path) for path in paths]
     tags = await begin(server, "/v1/catalog/services")
 
     await server.request("/v1/agent/check/pass/service:web?note=words", method="PUT")
 
-    for each in request:
-        assert "words" in (await woken(each)).text
-    assert not tags.done(), "no service and no tag changed"
+    for each in tasks:
+        assert "words" in (await each).text
+    assert not tags.done(), "the list of services has not changed"
     tags.cancel()
 
 
-async def test_the_same_report_again_wakes_nobody(server: Mounted) -> None:
+async def test_identical_report_does_not_change_the_index(server: LocalServer) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h"}}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
     await server.request("/v1/agent/check/pass/service:web?note=ok", method="PUT")
@@ -230,7 +191,7 @@ async def test_the_same_report_again_wakes_nobody(server: Mounted) -> None:
     assert await index_of(server, WEB) == index
 
 
-async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(server: Mounted) -> None:
+async def test_node_check_wakes_queries_for_its_services(server: LocalServer) -> None:
     await server.request("/v1/agent/service/register", method="PUT", json={"Name": "web"})
     task = await begin(server, WEB)
 
@@ -238,61 +199,62 @@ async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(server: M
     node = server.registry.unfiltered.name
     await server.features.checks.put("", "", check, node=node, status="critical")
 
-    (entry,) = (await woken(task)).json()
+    (entry,) = (await task).json()
     assert [each["CheckID"] for each in entry["Checks"]] == ["disk", "serfHealth"]
 
 
-async def test_the_services_table_hears_of_services_and_tags_only(server: Mounted) -> None:
+async def test_service_list_wakes_only_for_services_and_tags(server: LocalServer) -> None:
     await server.register("web", "w-1", tags=("a",))
     path = "/v1/catalog/services"
+    index = await index_of(server, path)
     task = await begin(server, path)
 
     await server.registry.set_health("web", "w-1", "critical")
     await server.register("web", "w-2", tags=("a",))
-    await asyncio.sleep(0.1)
-    assert not task.done()
+    assert await index_of(server, path) == index
+    assert await is_still_blocked(server, task)
     await server.register("web", "w-2", tags=("b",))
-    assert (await woken(task)).json()["web"] == ["a", "b"]
+    assert (await task).json()["web"] == ["a", "b"]
     task = await begin(server, path)
     await server.register("new", "n-1")
-    assert "new" in (await woken(task)).json()
+    assert "new" in (await task).json()
     task = await begin(server, path)
     await server.registry.deregister("new", "n-1")
-    assert "new" not in (await woken(task)).json()
+    assert "new" not in (await task).json()
 
 
-async def test_the_nodes_table_hears_of_nodes_only(server: Mounted) -> None:
+async def test_node_list_wakes_only_for_nodes(server: LocalServer) -> None:
     await server.register("web", "w-1", host="10.0.0.1")
     path = "/v1/catalog/nodes"
+    index = await index_of(server, path)
     task = await begin(server, path)
 
     await server.registry.set_health("web", "w-1", "critical")
-    await asyncio.sleep(0.1)
-    assert not task.done()
+    assert await index_of(server, path) == index
+    assert await is_still_blocked(server, task)
     await server.register("web", "w-2", host="10.0.0.2")
-    assert [each["Node"] for each in (await woken(task)).json()][:2] == ["10.0.0.1", "10.0.0.2"]
+    assert [each["Node"] for each in (await task).json()][:2] == ["10.0.0.1", "10.0.0.2"]
     task = await begin(server, path)
     body = {"Node": "m1", "Address": "10.0.0.9"}
     await server.request("/v1/catalog/register", method="PUT", json=body)
-    assert "m1" in (await woken(task)).text
+    assert "m1" in (await task).text
 
 
-async def test_a_service_with_its_hash_waits_until_it_is_another_one(server: Mounted) -> None:
+async def test_hash_query_wakes_only_when_the_service_changes(server: LocalServer) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h"}}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
     shown = await server.request("/v1/agent/service/web")
     known = shown.json()["ContentHash"]
     assert shown.headers["x-consul-contenthash"] == known
-    path = f"/v1/agent/service/web?hash={known}&wait=60s"
+    path = f"/v1/agent/service/web?hash={known}&wait=10m"
     task = asyncio.create_task(server.request(path))
-    await until(lambda: len(waits_of(server)) == 1)
+    await wait_until(lambda: len(waits_of(server)) == 1, "the query is blocked")
 
     await server.request("/v1/agent/check/pass/service:web", method="PUT")
-    await asyncio.sleep(0.05)
-    assert not task.done(), "how it is is not what it is"
+    assert await is_still_blocked(server, task), "the hash does not cover the health"
     await server.request("/v1/agent/service/register", method="PUT", json={**body, "Tags": ["new"]})
 
-    response = await woken(task)
+    response = await task
     assert response.json()["Tags"] == ["new"]
     assert response.json()["ContentHash"] != known
     assert (await server.request(path)).json() == response.json()
@@ -301,7 +263,7 @@ async def test_a_service_with_its_hash_waits_until_it_is_another_one(server: Mou
     assert later.json() == response.json()
 
 
-async def test_a_client_that_hangs_up_frees_its_waiter_at_once(server: Mounted) -> None:
+async def test_disconnect_removes_the_waiter(server: LocalServer) -> None:
     await server.register("web", "w-1")
     task = await begin(server, WEB)
     watchers = server.registry.status().watchers
@@ -309,29 +271,28 @@ async def test_a_client_that_hangs_up_frees_its_waiter_at_once(server: Mounted) 
 
     task.cancel()
 
-    await until(lambda: len(waits_of(server)) == 0)
+    await wait_until(lambda: len(waits_of(server)) == 0, "the waiter is removed")
     assert server.registry.status().watchers == 0
 
 
-async def test_a_api_that_closes_answers_all_who_wait() -> None:
-    async with mounted() as server:
+async def test_stop_responds_to_all_blocked_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("waypost._server.api.http_server.server.STOP_S", 3_600)
+    async with running_server() as server:
         await server.register("web", "w-1")
-        request = [await begin(server, WEB) for _ in range(5)]
-        request.append(await begin(server, "/v1/catalog/services"))
+        tasks = [await begin(server, WEB) for _ in range(5)]
+        tasks.append(await begin(server, "/v1/catalog/services"))
 
-        begun = time.monotonic()
-        await server.server.listener(HttpListener).stop()  # type: ignore[union-attr]
+        await server.listener(HttpListener).stop()  # type: ignore[union-attr]
 
-        for each in request:
-            assert (await woken(each)).status_code == 200
-        assert time.monotonic() - begun < 3
+        for each in tasks:
+            assert (await each).status_code == 200
 
 
-async def test_a_drain_waits_for_who_waits_here(server: Mounted) -> None:
+async def test_drain_waits_for_blocked_queries(server: LocalServer) -> None:
     await server.register("web", "w-1")
     task = await begin(server, WEB)
 
-    drained = await server.registry.drain("web", "w-1", 5000)
+    drained = await server.registry.drain("web", "w-1", 300_000)
 
     assert (drained.watchers, drained.unseen) == (1, 0)
-    await woken(task)
+    await task

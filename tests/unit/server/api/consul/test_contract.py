@@ -4,7 +4,7 @@ import uuid
 from types import SimpleNamespace
 from typing import Any, cast
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._server.api.consul.call import read_headers
 from waypost._server.registry.views.interface import ReadView
 
@@ -30,11 +30,11 @@ WEB = {
 }
 
 
-async def put(server: Mounted, path: str, body: Any = None, status: int = 200) -> Any:
+async def put(server: LocalServer, path: str, body: Any = None, status: int = 200) -> Any:
     return await server.request(path, status, method="PUT", json=body)
 
 
-async def read(server: Mounted, path: str) -> Any:
+async def read(server: LocalServer, path: str) -> Any:
     response = await server.request(path)
     assert {name for name in response.headers if name.startswith("x-consul")} == READ_HEADERS
     assert int(response.headers["x-consul-index"]) >= 1
@@ -43,7 +43,7 @@ async def read(server: Mounted, path: str) -> Any:
     return response.json()
 
 
-def node_of(server: Mounted) -> dict[str, Any]:
+def node_of(server: LocalServer) -> dict[str, Any]:
     name = server.registry.unfiltered.name
     return {
         "Node": name,
@@ -82,7 +82,7 @@ def serf_of(node: str) -> dict[str, Any]:
     }
 
 
-def web_check(server: Mounted) -> dict[str, Any]:
+def web_check(server: LocalServer) -> dict[str, Any]:
     return {
         **serf_of(server.registry.unfiltered.name),
         "CheckID": "service:web-1",
@@ -118,7 +118,7 @@ WEB_IN_CATALOG = {
 
 
 def without(shown: dict[str, Any], *names: str) -> dict[str, Any]:
-    """Without what differs from run to run: which must be there all the same."""
+    """Remove the fields that vary between runs. Mark such a field if it is missing."""
     return {key: value for key, value in shown.items() if key not in names} | dict.fromkeys(
         set(names) - shown.keys(), "missing"
     )
@@ -127,7 +127,7 @@ def without(shown: dict[str, Any], *names: str) -> dict[str, Any]:
 INDEXES = ("CreateIndex", "ModifyIndex")
 
 
-async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mounted) -> None:
+async def test_agent_services_has_exact_fields_and_omits_consul(server: LocalServer) -> None:
     response = await put(server, "/v1/agent/service/register", WEB)
 
     assert response.content == b""
@@ -136,7 +136,7 @@ async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mou
     assert "x-consul-index" not in response.headers
 
 
-async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
+async def test_service_needs_only_a_name(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", {"name": "foo"})
 
     assert (await server.request("/v1/agent/services")).json() == {
@@ -161,7 +161,7 @@ async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
     assert flat["ServiceTags"] == []
 
 
-async def test_an_address_in_brackets_and_half_of_the_weights_are_taken(server: Mounted) -> None:
+async def test_bracketed_address_and_partial_weights_are_accepted(server: LocalServer) -> None:
     body = {"Name": "six", "Address": "[::1]", "Port": 80, "Weights": {"Passing": 5}}
     await put(server, "/v1/agent/service/register", body)
 
@@ -170,7 +170,7 @@ async def test_an_address_in_brackets_and_half_of_the_weights_are_taken(server: 
     assert entry["Service"]["Weights"] == {"Passing": 5, "Warning": 0}
 
 
-async def test_a_tag_may_be_a_rule_of_traefiks(server: Mounted) -> None:
+async def test_long_traefik_rule_is_a_valid_tag(server: LocalServer) -> None:
     hosts = " || ".join(f"Host(`web-{number}.example.org`)" for number in range(12))
     tag = f"traefik.http.routers.web.rule=({hosts}) && PathPrefix(`/api`)"
     assert len(tag) > 300
@@ -179,7 +179,7 @@ async def test_a_tag_may_be_a_rule_of_traefiks(server: Mounted) -> None:
     assert (await read(server, "/v1/catalog/services"))["web"] == [tag]
 
 
-async def test_health_service(server: Mounted) -> None:
+async def test_health_service_has_the_fields_of_consul(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
 
     (entry,) = await read(server, "/v1/health/service/web")
@@ -195,7 +195,7 @@ async def test_health_service(server: Mounted) -> None:
     assert await read(server, "/v1/health/service/nothing") == []
 
 
-async def test_catalog_service_is_flat(server: Mounted) -> None:
+async def test_catalog_service_is_flat(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
 
     (shown,) = await read(server, "/v1/catalog/service/web")
@@ -221,7 +221,7 @@ async def test_catalog_service_is_flat(server: Mounted) -> None:
     }
 
 
-async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
+async def test_catalog_services_nodes_and_datacenters(server: LocalServer) -> None:
     assert await read(server, "/v1/catalog/services") == {"consul": []}
     await put(server, "/v1/agent/service/register", WEB)
     await put(server, "/v1/agent/service/register", {**WEB, "ID": "web-2", "Tags": ["c", "a"]})
@@ -234,7 +234,7 @@ async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
     assert "x-consul-index" not in response.headers
 
 
-async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) -> None:
+async def test_catalog_node_has_services_by_id_and_as_a_list(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     name = server.registry.unfiltered.name
 
@@ -246,29 +246,29 @@ async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) ->
     assert set(shown["Services"]) == {"consul", "web-1"}
     assert without(shown["Services"]["web-1"], *INDEXES) == WEB_IN_CATALOG
     assert listed["Services"] == [shown["Services"]["consul"], shown["Services"]["web-1"]]
-    assert await read(server, "/v1/catalog/node/nobody") is None
-    assert await read(server, "/v1/catalog/node-services/nobody") == {"Node": None, "Services": []}
-    few = await read(server, f'/v1/catalog/node/{name}?filter=Service == "Web"')
-    assert set(few["Services"]) == {"web-1"}
+    assert await read(server, "/v1/catalog/node/missing") is None
+    assert await read(server, "/v1/catalog/node-services/missing") == {"Node": None, "Services": []}
+    filtered = await read(server, f'/v1/catalog/node/{name}?filter=Service == "Web"')
+    assert set(filtered["Services"]) == {"web-1"}
 
 
-async def test_the_service_consul_is_every_server(server: Mounted) -> None:
+async def test_consul_service_lists_the_servers(server: LocalServer) -> None:
     (entry,) = await read(server, "/v1/health/service/consul?passing")
 
-    port = int(server.server.native_address.rpartition(":")[2])
+    port = int(server.native_address.rpartition(":")[2])
     assert (entry["Service"]["ID"], entry["Service"]["Port"]) == ("consul", port)
     assert entry["Checks"] == [serf_of(server.registry.unfiltered.name)]
     assert len(await read(server, "/v1/catalog/service/consul")) == 1
 
 
-async def test_health_by_node_service_and_state(server: Mounted) -> None:
+async def test_health_by_node_service_and_state(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     name = server.registry.unfiltered.name
     checks = await read(server, "/v1/health/checks/web")
 
     assert [each["CheckID"] for each in checks] == ["service:web-1"]
     assert await read(server, f"/v1/health/node/{name}") == [serf_of(name), *checks]
-    assert await read(server, "/v1/health/node/nobody") == []
+    assert await read(server, "/v1/health/node/missing") == []
     assert await read(server, "/v1/health/state/any") == [serf_of(name), *checks]
     assert await read(server, "/v1/health/state/passing") == [serf_of(name), *checks]
     assert await read(server, "/v1/health/state/critical") == []
@@ -279,7 +279,7 @@ async def test_health_by_node_service_and_state(server: Mounted) -> None:
     assert await read(server, "/v1/health/state/fine") == []
 
 
-async def test_agent_checks_are_those_of_the_services_and_the_node(server: Mounted) -> None:
+async def test_agent_checks_cover_services_and_the_node(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     await put(server, "/v1/agent/check/register", {"Name": "disk", "TTL": "1m", "Notes": "space"})
 
@@ -288,11 +288,11 @@ async def test_agent_checks_are_those_of_the_services_and_the_node(server: Mount
     assert set(checks) == {"disk", "service:web-1"}
     assert (checks["disk"]["Status"], checks["disk"]["ServiceID"]) == ("critical", "")
     assert without(checks["service:web-1"], *INDEXES) == without(web_check(server), *INDEXES)
-    few = await server.request('/v1/agent/checks?filter=ServiceID == "web-1"')
-    assert set(few.json()) == {"service:web-1"}
+    filtered = await server.request('/v1/agent/checks?filter=ServiceID == "web-1"')
+    assert set(filtered.json()) == {"service:web-1"}
 
 
-async def test_ttl_check_update_sets_status_and_output(server: Mounted) -> None:
+async def test_ttl_check_update_sets_status_and_output(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
 
     async def now() -> tuple[str, str]:
@@ -309,10 +309,10 @@ async def test_ttl_check_update_sets_status_and_output(server: Mounted) -> None:
     await put(server, "/v1/agent/check/update/service:web", update)
     assert await now() == ("critical", "gone")
     await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
-    assert await now() == ("critical", "gone"), "a registration keeps what is known"
+    assert await now() == ("critical", "gone"), "registering again retains the status"
 
 
-async def test_several_checks_are_numbered(server: Mounted) -> None:
+async def test_several_checks_are_numbered(server: LocalServer) -> None:
     checks = [{"TTL": "10s"}, {"TCP": "127.0.0.1:1", "Interval": "10s"}, {"TTL": "5s", "Name": "x"}]
     await put(server, "/v1/agent/service/register", {"Name": "web", "Checks": checks})
 
@@ -328,7 +328,7 @@ async def test_several_checks_are_numbered(server: Mounted) -> None:
     assert set((await server.request("/v1/agent/checks")).json()) == {"only"}
 
 
-async def test_maintenance_of_a_service_and_of_the_node(server: Mounted) -> None:
+async def test_maintenance_of_a_service_and_of_the_node(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
 
     await put(server, "/v1/agent/service/maintenance/web-1?enable=true&reason=rest")
@@ -347,7 +347,7 @@ async def test_maintenance_of_a_service_and_of_the_node(server: Mounted) -> None
     assert len(await read(server, "/v1/health/service/web?passing")) == 1
 
 
-async def test_agent_health_is_a_status_a_word_and_json(server: Mounted) -> None:
+async def test_agent_health_reports_status_as_code_text_and_json(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     path = "/v1/agent/health/service/id/web-1"
 
@@ -366,7 +366,7 @@ async def test_agent_health_is_a_status_a_word_and_json(server: Mounted) -> None
     await server.request("/v1/agent/health/service/name/nothing", 404)
 
 
-async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mounted) -> None:
+async def test_agent_self_has_datacenter_node_and_version(server: LocalServer) -> None:
     shown = (await server.request("/v1/agent/self")).json()
 
     assert set(shown) == {"Config", "DebugConfig", "Coord", "Member", "Stats", "Meta", "xDS"}
@@ -379,7 +379,7 @@ async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mo
     assert (await server.request("/v1/agent/members")).json() == [shown["Member"]]
 
 
-async def test_agent_self_has_the_fields_that_nomad_detects_features_by(server: Mounted) -> None:
+async def test_agent_self_has_the_feature_fields_for_nomad(server: LocalServer) -> None:
     shown = (await server.request("/v1/agent/self")).json()
 
     version, _revision = shown["Member"]["Tags"]["build"].split(":")
@@ -388,7 +388,7 @@ async def test_agent_self_has_the_fields_that_nomad_detects_features_by(server: 
     assert shown["DebugConfig"] == {"ConnectEnabled": False, "GRPCPort": -1, "GRPCTLSPort": -1}
 
 
-async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounted) -> None:
+async def test_catalog_register_accepts_node_service_and_checks(server: LocalServer) -> None:
     node_id = "40e4a748-2192-161a-0510-9bf59fe950b5"
     body = {
         "Datacenter": "dc1",
@@ -420,14 +420,14 @@ async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounte
     assert (await server.request("/v1/agent/services")).json() == {}
     assert len(await read(server, "/v1/health/service/redis?node-meta=somekey:somevalue")) == 1
     assert await read(server, "/v1/health/service/redis?node-meta=somekey:other") == []
-    few = await read(server, "/v1/catalog/services?node-meta=somekey:somevalue")
-    assert few == {"redis": ["v1"]}
+    filtered = await read(server, "/v1/catalog/services?node-meta=somekey:somevalue")
+    assert filtered == {"redis": ["v1"]}
     body["Check"]["Status"] = "critical"  # type: ignore[index]
     await put(server, "/v1/catalog/register", body)
     assert await read(server, "/v1/health/service/redis?passing") == []
 
 
-async def test_catalog_deregister_removes_a_check_a_service_or_the_node(server: Mounted) -> None:
+async def test_catalog_deregister_removes_check_service_or_node(server: LocalServer) -> None:
     for name in ("a", "b"):
         body = {
             "Node": "n1",
@@ -448,7 +448,7 @@ async def test_catalog_deregister_removes_a_check_a_service_or_the_node(server: 
     assert await read(server, "/v1/catalog/services") == {"consul": []}
 
 
-async def test_instances_of_other_apis_are_shown_as_services(server: Mounted) -> None:
+async def test_instances_of_other_apis_are_shown_as_services(server: LocalServer) -> None:
     await server.register("orders", "o-1", host="10.0.0.1", tags=("v1",), meta={"k": "v"})
     await server.register("orders", "o-2", host="orders.example", health="warning")
     await server.register("team-a/orders", "o-3", host="10.0.0.3", health="starting")
@@ -460,7 +460,7 @@ async def test_instances_of_other_apis_are_shown_as_services(server: Mounted) ->
     assert first["Service"]["Address"] == "10.0.0.1"
     assert first["Service"]["Meta"] == {"k": "v"}
     assert [each["CheckID"] for each in first["Checks"]] == ["serfHealth"]
-    assert "TaggedAddresses" not in second["Service"], "a host name is no address"
+    assert "TaggedAddresses" not in second["Service"], "a host name gets no tagged addresses"
     assert [each["Status"] for each in second["Checks"]] == ["passing", "warning"]
     (third,) = await read(server, "/v1/health/service/orders.team-a")
     assert third["Service"]["Service"] == "orders.team-a"
@@ -470,7 +470,7 @@ async def test_instances_of_other_apis_are_shown_as_services(server: Mounted) ->
     assert names == {"consul": [], "idle": [], "orders": ["v1"], "orders.team-a": []}
 
 
-async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted) -> None:
+async def test_drain_is_shown_and_ended_as_maintenance(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     (record,) = (server.registry.unfiltered.catalog.service("web") or {}).values()
     await server.registry.drain("web", record.instance.id, 0)
@@ -482,10 +482,10 @@ async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted
     assert len(await read(server, "/v1/health/service/web?passing")) == 1
 
 
-def test_a_leader_that_stood_still_tells_how_old_its_state_may_be() -> None:
-    stood_still = SimpleNamespace(source="leader", leader="a", age_ms=4_000)
+def test_stalled_leader_reports_stale_reads() -> None:
+    stalled = SimpleNamespace(source="leader", leader="a", age_ms=4_000)
 
-    reported = dict(read_headers(cast("ReadView", stood_still), 7))
+    reported = dict(read_headers(cast("ReadView", stalled), 7))
 
     assert reported[b"x-consul-lastcontact"] == b"4000"
     assert reported[b"x-consul-effective-consistency"] == b"stale"

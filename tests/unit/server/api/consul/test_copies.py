@@ -2,22 +2,22 @@
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 
 REGISTER = "/v1/agent/service/register"
 INDEXES = ("CreateIndex", "ModifyIndex")
 
 
-async def put(server: Mounted, path: str, body: object, status: int = 200) -> str:
+async def put(server: LocalServer, path: str, body: object, status: int = 200) -> str:
     return (await server.request(path, status, method="PUT", json=body)).text
 
 
 def portable_fields(shown: dict[str, object]) -> dict[str, object]:
-    """Without what is each registry's own."""
+    """Remove the indexes, which differ between the original and its copy."""
     return {name: value for name, value in shown.items() if name not in INDEXES}
 
 
-async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mounted) -> None:
+async def test_catalog_can_be_copied_from_health_service(server: LocalServer) -> None:
     check = {"TTL": "60s", "Status": "passing"}
     ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
     books = {"Name": "books", "Ports": ports, "Address": "10.0.0.1", "Check": check}
@@ -36,21 +36,26 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mo
     checks = [{"Check": {"Verb": "set", "Check": c | {"Node": "m6"}}} for c in entry["Checks"]]
     await put(server, "/v1/txn", checks)
 
-    found = {
+    entries = {
         each["Node"]["Node"]: each
         for each in (await server.request("/v1/health/service/books")).json()
     }
     for name in ("m5", "m6"):
-        assert portable_fields(found[name]["Service"]) == portable_fields(entry["Service"])
-        assert [portable_fields(check) for check in found[name]["Checks"]] == [
+        assert portable_fields(entries[name]["Service"]) == portable_fields(entry["Service"])
+        assert [portable_fields(check) for check in entries[name]["Checks"]] == [
             portable_fields(check) | {"Node": name} for check in entry["Checks"]
         ]
 
 
-async def test_catalog_check_keeps_its_definition(server: Mounted) -> None:
+async def test_catalog_check_keeps_its_definition(server: LocalServer) -> None:
     headers = {"Accept": ["a", "b"]}
-    given = {"http": "http://10.0.0.1/", "interval": "90s", "timeout": 10**9, "header": headers}
-    check = {"Name": "page", "Status": "passing", "Definition": given, "Type": "http"}
+    definition = {
+        "http": "http://10.0.0.1/",
+        "interval": "90s",
+        "timeout": 10**9,
+        "header": headers,
+    }
+    check = {"Name": "page", "Status": "passing", "Definition": definition, "Type": "http"}
     machine = {"Node": "m1", "Address": "10.0.0.1", "NodeMeta": {"external-probe": "true"}}
     await put(server, "/v1/catalog/register", {**machine, "Checks": [check]})
 
@@ -69,11 +74,13 @@ async def test_catalog_check_keeps_its_definition(server: Mounted) -> None:
         {"Kind": "connect-proxy"},
     ],
 )
-async def test_a_part_of_a_mesh_is_refused(server: Mounted, mesh: dict[str, object]) -> None:
+async def test_service_mesh_fields_are_rejected(
+    server: LocalServer, mesh: dict[str, object]
+) -> None:
     assert "no service mesh" in await put(server, REGISTER, {"Name": "web", **mesh}, 400)
 
 
-async def test_named_ports_are_kept_and_the_default_is_the_service_s(server: Mounted) -> None:
+async def test_default_named_port_becomes_the_service_port(server: LocalServer) -> None:
     ports = [
         {"Name": "metrics", "Port": 9100, "Default": False},
         {"Name": "http", "Port": 8080, "Default": True},
@@ -90,7 +97,7 @@ async def test_named_ports_are_kept_and_the_default_is_the_service_s(server: Mou
     assert target["targets"] == ["10.0.0.1:9100"]
 
 
-async def test_names_and_texts_are_as_long_and_as_many_as_a_request(server: Mounted) -> None:
+async def test_long_names_and_many_ports_are_accepted(server: LocalServer) -> None:
     ports = [{"Name": f"{n}" * 100, "Port": n, "Default": n == 1} for n in range(1, 65)]
     headers = {"Authorization": ["Bearer " + "x" * 4_000]}
     page = {
@@ -117,13 +124,13 @@ async def test_names_and_texts_are_as_long_and_as_many_as_a_request(server: Moun
         [{"Name": "a", "Port": 80, "Default": True}, {"Name": "b", "Port": 81, "Default": True}],
     ],
 )
-async def test_ports_that_name_no_one_default_are_refused(
-    server: Mounted, ports: list[dict[str, object]]
+async def test_invalid_named_ports_are_rejected(
+    server: LocalServer, ports: list[dict[str, object]]
 ) -> None:
     assert "Default" in await put(server, REGISTER, {"Name": "web", "Ports": ports}, 400)
 
 
-async def test_a_locality_s_zone_is_the_instance_s(server: Mounted) -> None:
+async def test_locality_zone_becomes_the_instance_zone(server: LocalServer) -> None:
     locality = {"Region": "eu-west-1", "Zone": "eu-west-1a"}
     await put(server, REGISTER, {"Name": "web", "Port": 80, "Locality": locality})
 
@@ -133,7 +140,7 @@ async def test_a_locality_s_zone_is_the_instance_s(server: Mounted) -> None:
     assert flat["ServiceLocality"] == locality
 
 
-async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
+async def test_socket_path_is_retained(server: LocalServer) -> None:
     await put(server, REGISTER, {"Name": "sock", "SocketPath": "/run/x.sock"})
 
     (flat,) = (await server.request("/v1/catalog/service/sock")).json()
@@ -154,7 +161,7 @@ async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
         "peerings",
     ],
 )
-async def test_a_list_of_what_there_is_none_of_is_empty(server: Mounted, path: str) -> None:
+async def test_unsupported_list_is_empty(server: LocalServer, path: str) -> None:
     response = await server.request(f"/v1/{path}")
 
     assert response.json() == []
@@ -162,9 +169,7 @@ async def test_a_list_of_what_there_is_none_of_is_empty(server: Mounted, path: s
 
 
 @pytest.mark.parametrize("path", ["catalog/services", "health/service/web", "kv/a"])
-async def test_namespaces_and_partitions_are_refused_as_consul_does(
-    server: Mounted, path: str
-) -> None:
+async def test_namespaces_and_partitions_get_consuls_error(server: LocalServer, path: str) -> None:
     for name, feature in (("ns", "Namespaces"), ("partition", "Partitions")):
         response = await server.request(f"/v1/{path}?{name}=default", 400)
         assert response.text == (
@@ -172,14 +177,14 @@ async def test_namespaces_and_partitions_are_refused_as_consul_does(
         )
 
 
-async def test_agent_health_of_an_unknown_service_is_critical_json(server: Mounted) -> None:
-    by_id = await server.request("/v1/agent/health/service/id/nobody", 404)
+async def test_agent_health_of_an_unknown_service_is_critical_json(server: LocalServer) -> None:
+    by_id = await server.request("/v1/agent/health/service/id/missing", 404)
     assert by_id.json() == {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-    assert (await server.request("/v1/agent/health/service/name/nobody", 404)).json() == []
+    assert (await server.request("/v1/agent/health/service/name/missing", 404)).json() == []
 
 
-async def test_the_datacenter_has_the_name_that_it_was_given() -> None:
-    async with mounted(datacenter="eu1") as server:
+async def test_datacenter_name_is_configurable() -> None:
+    async with running_server(datacenter="eu1") as server:
         await put(server, REGISTER, {"Name": "web", "Port": 80})
 
         assert (await server.request("/v1/catalog/datacenters")).json() == ["eu1"]

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._server.api.consul.blocking_queries import DigestTable, tags_digest
 from waypost._server.runtime import scheduler
 
 
-async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_told(
-    server: Mounted, monkeypatch: pytest.MonkeyPatch
+async def test_change_during_a_refresh_gets_a_higher_index(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "TIME_SLICE_S", -1)
     names = [f"s{n}" for n in range(100)]

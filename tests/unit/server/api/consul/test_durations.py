@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._server.api.consul.bodies import read_ns
 from waypost._server.api.consul.query import ConsulQuery
@@ -43,7 +43,7 @@ def test_invalid_go_duration_is_rejected(text: str) -> None:
         parse_go_duration(text)
 
 
-def test_a_body_may_give_nanoseconds_or_nothing() -> None:
+def test_body_duration_may_be_nanoseconds_or_empty() -> None:
     assert (read_ns(5), read_ns("5s"), read_ns(""), read_ns(None)) == (5, 5 * 10**9, 0, 0)
 
 
@@ -52,7 +52,7 @@ def test_a_body_may_give_nanoseconds_or_nothing() -> None:
     [(0, "0s"), (10**10, "10s"), (90 * 10**9, "1m30s"), (10**8, "100ms"), (1500, "1.5µs"),
      (3600 * 10**9, "1h0m0s"), (3_661_500_000_000, "1h1m1.5s"), (-(10**9), "-1s")],
 )  # fmt: skip
-def test_it_is_shown_as_go_shows_it(ns: int, text: str) -> None:
+def test_duration_is_formatted_like_go(ns: int, text: str) -> None:
     assert format_duration(ns) == text
     assert parse_go_duration(text) == ns
 
@@ -61,38 +61,43 @@ def test_it_is_shown_as_go_shows_it(ns: int, text: str) -> None:
     ("query", "seconds"),
     [("", 300), ("wait=", 300), ("wait=0s", 300), ("wait=2s", 2), ("wait=20m", 600)],
 )
-def test_a_wait_has_a_default_and_a_limit(query: str, seconds: float) -> None:
+def test_wait_has_a_default_and_a_limit(query: str, seconds: float) -> None:
     assert ConsulQuery(query.encode(), {}).wait_s == seconds
 
 
-def test_datacenter_goes_before_dc() -> None:
+def test_datacenter_takes_precedence_over_dc() -> None:
     request = ConsulQuery(b"dc=a&datacenter=b", {})
 
     assert request.datacenter == "b"
 
 
 @pytest.mark.parametrize(
-    "given", ["1m", "60s", "0.5m30s", "60000ms", "+60s", "60000000000ns", 60 * 10**9, 6e10]
+    "duration", ["1m", "60s", "0.5m30s", "60000ms", "+60s", "60000000000ns", 60 * 10**9, 6e10]
 )
-async def test_every_field_takes_every_form(server: Mounted, given: str | float) -> None:
-    probed = {"CheckID": "probed", "TCP": "127.0.0.1:1", "Interval": given, "Timeout": given}
-    reported = {"CheckID": "told", "TTL": given, "DeregisterCriticalServiceAfter": given}
+async def test_every_duration_field_accepts_every_form(
+    server: LocalServer, duration: str | float
+) -> None:
+    probed = {"CheckID": "probed", "TCP": "127.0.0.1:1", "Interval": duration, "Timeout": duration}
+    reported = {"CheckID": "push", "TTL": duration, "DeregisterCriticalServiceAfter": duration}
     body = {"Name": "web", "Port": 80, "Checks": [probed, reported]}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
-    session = {"LockDelay": given, "TTL": given if isinstance(given, str) else f"{given:.0f}ns"}
+    session = {
+        "LockDelay": duration,
+        "TTL": duration if isinstance(duration, str) else f"{duration:.0f}ns",
+    }
     await server.request("/v1/session/create", method="PUT", json=session)
 
     checks = (await server.request("/v1/agent/checks")).json()
     assert (checks["probed"]["Interval"], checks["probed"]["Timeout"]) == ("1m0s", "1m0s")
     spans = {"TTL": "1m0s", "DeregisterCriticalServiceAfter": "1m0s"}
-    assert checks["told"]["Definition"] == spans
+    assert checks["push"]["Definition"] == spans
     (opened,) = (await server.request("/v1/session/list")).json()
     assert (opened["LockDelay"], opened["TTL"]) == (60 * 10**9, "1m0s")
 
 
-async def test_a_check_of_no_time_is_none(server: Mounted) -> None:
-    nothing = [{"TTL": "0s"}, {"TTL": 0}, {"Interval": "0s", "Timeout": "0s"}, {}]
-    body = {"Name": "web", "Port": 80, "Checks": nothing}
+async def test_check_with_zero_durations_is_ignored(server: LocalServer) -> None:
+    empty_checks = [{"TTL": "0s"}, {"TTL": 0}, {"Interval": "0s", "Timeout": "0s"}, {}]
+    body = {"Name": "web", "Port": 80, "Checks": empty_checks}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
 
     assert (await server.request("/v1/agent/checks")).json() == {}

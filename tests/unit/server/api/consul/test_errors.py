@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.rest.test_tokens import ORDERS, enforce
+from tests.support.nodes import LocalServer
+from tests.unit.server.api.tokens import ORDERS_TOKEN, enforce
 
 REGISTER = "/v1/agent/service/register"
 CHECK = "/v1/agent/check/register"
@@ -53,8 +53,8 @@ CHECK = "/v1/agent/check/register"
         ("/v1/catalog/deregister", {"Node": "n", "Datacenter": "dc9"}, 500, "No path to"),
     ],
 )
-async def test_a_wrong_write(
-    server: Mounted, path: str, body: Any, status: int, words: str
+async def test_invalid_write_gets_consuls_error(
+    server: LocalServer, path: str, body: Any, status: int, words: str
 ) -> None:
     response = await server.request(path, status, method="PUT", json=body)
 
@@ -79,11 +79,13 @@ async def test_a_wrong_write(
         ("filter=Service.ID ==", 400, "Failed to create boolean expression evaluator"),
     ],
 )
-async def test_a_wrong_read(server: Mounted, query: str, status: int, words: str) -> None:
+async def test_invalid_read_gets_consuls_error(
+    server: LocalServer, query: str, status: int, words: str
+) -> None:
     assert words in (await server.request(f"/v1/health/service/web?{query}", status)).text
 
 
-async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(server: Mounted) -> None:
+async def test_cache_control_is_validated_and_honored(server: LocalServer) -> None:
     path = "/v1/health/service/web?cached"
 
     await server.request(path, 400, headers={"cache-control": "max-age=old"})
@@ -91,7 +93,7 @@ async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(server: Mou
     assert (response.headers["x-cache"], response.headers["age"]) == ("HIT", "0")
 
 
-async def test_a_check_that_is_not_told_cannot_be_told(server: Mounted) -> None:
+async def test_ttl_update_of_a_probed_check_is_rejected(server: LocalServer) -> None:
     check = {"Name": "x", "TCP": "127.0.0.1:1", "Interval": "1h"}
     await server.request(CHECK, method="PUT", json=check)
 
@@ -100,7 +102,7 @@ async def test_a_check_that_is_not_told_cannot_be_told(server: Mounted) -> None:
     assert response.text == 'CheckID "x" does not have associated TTL'
 
 
-async def test_a_token_is_taken_wherever_it_is_given(server: Mounted) -> None:
+async def test_open_registry_accepts_a_token_in_any_position(server: LocalServer) -> None:
     for options in (
         {"headers": {"x-consul-token": "t"}},
         {"headers": {"authorization": "Bearer t"}},
@@ -109,13 +111,13 @@ async def test_a_token_is_taken_wherever_it_is_given(server: Mounted) -> None:
         await server.request("/v1/catalog/services", **options)
 
 
-async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
+async def test_cross_origin_write_gets_403(server: LocalServer) -> None:
     headers = {"origin": "http://evil.example"}
 
     await server.request(REGISTER, 403, method="PUT", json={"Name": "x"}, headers=headers)
 
 
-async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: Mounted) -> None:
+async def test_fields_are_case_insensitive_and_unknown_ones_ignored(server: LocalServer) -> None:
     body = {
         "name": "web",
         "enable_tag_override": True,
@@ -136,21 +138,21 @@ async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: M
 
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v1/kv/state"])
-async def test_oversized_body_has_the_words_that_opentofu_and_vault_match(
-    server: Mounted, path: str
+async def test_oversized_body_error_matches_opentofu_and_vault(
+    server: LocalServer, path: str
 ) -> None:
     response = await server.request(path, 413, method="PUT", content=bytes(1_100_000))
 
     assert "is too large" in response.text
 
 
-async def test_access_errors_start_with_the_words_of_consul(server: Mounted) -> None:
+async def test_access_errors_start_with_the_words_of_consul(server: LocalServer) -> None:
     await enforce(server)
 
     for token, status, words in (
         ("", 403, "Permission denied"),
         ("unknown", 403, "ACL not found"),
-        (ORDERS, 403, "Permission denied"),
+        (ORDERS_TOKEN, 403, "Permission denied"),
     ):
         response = await server.request("/v1/kv/a", status, headers={"x-consul-token": token})
         assert response.text.startswith(words)

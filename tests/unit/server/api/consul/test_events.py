@@ -2,17 +2,17 @@
 
 import uuid
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._protocol.commands import FireEvent
 from waypost._server.catalog.tables.events import EVENTS_MAX
 
 
-async def fire(server: Mounted, name: str, payload: bytes = b"") -> int:
+async def fire(server: LocalServer, name: str, payload: bytes = b"") -> int:
     await server.request(f"/v1/event/fire/{name}", method="PUT", content=payload)
     return server.registry.unfiltered.revision
 
 
-async def test_an_event_has_the_fields_of_consul(server: Mounted) -> None:
+async def test_event_has_the_fields_of_consul(server: LocalServer) -> None:
     fired = await server.request(
         "/v1/event/fire/deploy?node=n&service=web&tag=v1", method="PUT", content=b"1609030"
     )
@@ -32,7 +32,7 @@ async def test_an_event_has_the_fields_of_consul(server: Mounted) -> None:
     assert (await server.request("/v1/event/list")).json() == [{**shown, "LTime": 1}]
 
 
-async def test_the_list_is_of_all_or_of_one_name(server: Mounted) -> None:
+async def test_event_list_can_be_filtered_by_name(server: LocalServer) -> None:
     empty = await server.request("/v1/event/list")
     assert empty.json() == []
     assert int(empty.headers["x-consul-index"]) == 1
@@ -51,7 +51,7 @@ async def test_the_list_is_of_all_or_of_one_name(server: Mounted) -> None:
     ]
 
 
-async def test_a_wait_ends_with_the_next_event_of_that_name(server: Mounted) -> None:
+async def test_blocking_query_wakes_only_for_its_event_name(server: LocalServer) -> None:
     await fire(server, "a")
     index = int((await server.request("/v1/event/list?name=a")).headers["x-consul-index"])
     await fire(server, "b")
@@ -59,19 +59,19 @@ async def test_a_wait_ends_with_the_next_event_of_that_name(server: Mounted) -> 
     unchanged = await server.request(f"/v1/event/list?name=a&index={index}&wait=20ms")
     assert int(unchanged.headers["x-consul-index"]) == index
     await fire(server, "a")
-    response = await server.request(f"/v1/event/list?name=a&index={index}&wait=60s")
+    response = await server.request(f"/v1/event/list?name=a&index={index}&wait=10m")
     assert len(response.json()) == 2
     assert int(response.headers["x-consul-index"]) > index
 
 
-async def test_an_event_is_small_and_has_a_name(server: Mounted) -> None:
+async def test_event_needs_a_name_and_a_small_payload(server: LocalServer) -> None:
     assert (await server.request("/v1/event/fire/", 400, method="PUT")).text == "Missing name"
     too_large = await server.request("/v1/event/fire/a", 400, method="PUT", content=bytes(513))
     assert "the limit is 512" in too_large.text
 
 
-async def test_an_event_that_so_many_followed_that_it_is_forgotten_ends_a_wait(
-    server: Mounted,
+async def test_evicted_event_still_ends_a_blocking_query(
+    server: LocalServer,
 ) -> None:
     await fire(server, "a")
     index = int((await server.request("/v1/event/list?name=a")).headers["x-consul-index"])
@@ -80,7 +80,7 @@ async def test_an_event_that_so_many_followed_that_it_is_forgotten_ends_a_wait(
         [FireEvent(str(n), "b", b"", "", "", "") for n in range(EVENTS_MAX)]
     )
 
-    response = await server.request(f"/v1/event/list?name=a&index={index}&wait=60s")
+    response = await server.request(f"/v1/event/list?name=a&index={index}&wait=10m")
 
     assert response.json() == []
     assert int(response.headers["x-consul-index"]) > index

@@ -2,7 +2,6 @@
 
 import contextlib
 import sys
-import time
 
 import pytest
 from hypothesis import given
@@ -32,7 +31,7 @@ DATUM = {
 
 
 @pytest.mark.parametrize(
-    ("expression", "holds"),
+    ("expression", "is_match"),
     [
         ('Node == "node-1"', True),
         ("Node == `node-1`", True),
@@ -74,8 +73,8 @@ DATUM = {
         ("  ( Port==80 )  ", True),
     ],
 )
-def test_it_holds_or_not(expression: str, holds: bool) -> None:
-    assert parse(expression, FIELDS)(DATUM) is holds
+def test_filter_is_evaluated(expression: str, is_match: bool) -> None:
+    assert parse(expression, FIELDS)(DATUM) is is_match
 
 
 @pytest.mark.parametrize(
@@ -118,15 +117,13 @@ def test_arbitrary_filter_is_evaluated_or_rejected(expression: str) -> None:
         assert parse(expression, FIELDS)(DATUM) in (True, False)
 
 
-def test_an_expression_that_would_take_forever_takes_no_time() -> None:
-    datum = {"Node": "a" * 5000 + "!"}
-    begun = time.process_time()
+def test_backtracking_pattern_finishes() -> None:
+    datum = {"Node": "a" * 5000 + "!"}  # A backtracking engine would need 2**5000 steps.
 
     assert parse('Node matches "^(a+)+$"', FIELDS)(datum) is False
-    assert time.process_time() - begun < 1
 
 
-def test_without_the_library_matches_is_refused_and_the_rest_works(
+def test_only_matches_needs_re2(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "re2", None)

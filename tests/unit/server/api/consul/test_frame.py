@@ -4,26 +4,26 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 
 
-async def test_status_names_the_leader_as_a_json_string(server: Mounted) -> None:
+async def test_status_names_the_leader_as_a_json_string(server: LocalServer) -> None:
     response = await server.request("/v1/status/leader")
 
-    assert response.json() == server.server.native_address
+    assert response.json() == server.native_address
     assert response.headers["content-type"] == "application/json"
     assert "x-consul-index" not in response.headers
-    assert (await server.request("/v1/status/peers")).json() == [server.server.native_address]
+    assert (await server.request("/v1/status/peers")).json() == [server.native_address]
 
 
-async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
+async def test_unknown_path_gets_404_in_plain_text(server: LocalServer) -> None:
     response = await server.request("/v1/nothing", 404)
 
     assert response.text == "Invalid URL path: /v1/nothing"
     assert response.headers["content-type"].startswith("text/plain")
 
 
-async def test_unsupported_endpoint_explains_why(server: Mounted) -> None:
+async def test_unsupported_endpoint_explains_why(server: LocalServer) -> None:
     assert (await server.request("/v1/acl/tokens", 401)).text == "ACL support disabled"
     assert (
         await server.request("/v1/agent/token/x", 401, method="PUT")
@@ -33,7 +33,7 @@ async def test_unsupported_endpoint_explains_why(server: Mounted) -> None:
     assert "SIGTERM" in (await server.request("/v1/agent/leave", 404, method="PUT")).text
 
 
-async def test_a_wrong_method_is_405_and_names_the_right_ones(server: Mounted) -> None:
+async def test_unsupported_method_gets_405_with_allow_header(server: LocalServer) -> None:
     response = await server.request("/v1/status/leader", 405, method="DELETE")
 
     assert response.headers["allow"] == "OPTIONS,GET"
@@ -42,8 +42,8 @@ async def test_a_wrong_method_is_405_and_names_the_right_ones(server: Mounted) -
     assert options.content == b""
 
 
-async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted) -> None:
-    """Many put a slash between an address and a path that have one already."""
+async def test_empty_path_segments_are_redirected(server: LocalServer) -> None:
+    """Clients often add a slash between an address and a path that already starts with one."""
     for path, location in (
         ("//v1/status/leader", "/v1/status/leader"),
         ("/v1/kv//a%20b//c/?recurse&x=1", "/v1/kv/a%20b//c/?recurse&x=1"),
@@ -51,14 +51,14 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted)
         ("/v1/agent/service//deregister/a//b", "/v1/agent/service/deregister/a//b"),
     ):
         for method in ("GET", "PUT"):
-            url = f"http://{server.server.http_address}{path}"
+            url = f"http://{server.http_address}{path}"
             response = await server.request(url, 301, method=method)
             assert response.headers["location"] == location
     assert (await server.request("/v1/kv/?keys")).json() == []
 
 
 @pytest.mark.parametrize("name", ["a//b", "/a", "a/", "http://10.0.0.1:80/x", "a/../b", "a/.b"])
-async def test_ids_and_keys_may_contain_slashes(server: Mounted, name: str) -> None:
+async def test_ids_and_keys_may_contain_slashes(server: LocalServer, name: str) -> None:
     encoded = quote(name, safe="")
     # The test client would remove ".." from a path by itself.
     for written in {encoded, encoded if ".." in name else name}:
@@ -75,11 +75,11 @@ async def test_ids_and_keys_may_contain_slashes(server: Mounted, name: str) -> N
         await server.request(path, 404)
 
 
-async def test_pretty_is_indented(server: Mounted) -> None:
+async def test_pretty_is_indented(server: LocalServer) -> None:
     assert (await server.request("/v1/status/peers?pretty")).text.startswith("[\n    ")
 
 
-async def test_a_api_that_is_left_out_is_not_there() -> None:
-    async with mounted(without={"consul"}) as server:
+async def test_disabled_api_gets_501() -> None:
+    async with running_server(without={"consul"}) as server:
         response = await server.request("/v1/kv/state", 501)
         assert "--without consul" in response.text

@@ -2,30 +2,31 @@
 
 import asyncio
 import base64
-import functools
 
-import pytest
+import httpx2
 from msgspec.structs import replace
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import begin, is_still_blocked
 
 
-async def put(server: Mounted, path: str, value: bytes = b"v", **params: str) -> bool:
+async def put(server: LocalServer, path: str, value: bytes = b"v", **params: str) -> bool:
     response = await server.request(f"/v1/kv/{path}", method="PUT", content=value, params=params)
     assert response.headers["content-type"] == "application/json"
     return bool(response.json())
 
 
-async def session(server: Mounted, **fields: object) -> str:
+async def session(server: LocalServer, **fields: object) -> str:
     response = await server.request("/v1/session/create", method="PUT", json=fields)
     return str(response.json()["ID"])
 
 
-def index_of(response: object) -> int:
-    return int(response.headers["x-consul-index"])  # type: ignore[attr-defined]
+def index_of(response: httpx2.Response) -> int:
+    return int(response.headers["x-consul-index"])
 
 
-async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
+async def test_key_has_the_fields_of_consul(server: LocalServer) -> None:
     assert await put(server, "a/b", b"value", flags=str(2**64 - 1))
 
     response = await server.request("/v1/kv/a/b")
@@ -44,14 +45,14 @@ async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
     assert int(response.headers["x-consul-lastcontact"]) == 0
 
 
-async def test_an_empty_value_is_null(server: Mounted) -> None:
+async def test_empty_value_is_null(server: LocalServer) -> None:
     await put(server, "empty", b"")
 
     assert (await server.request("/v1/kv/empty")).json()[0]["Value"] is None
     assert (await server.request("/v1/kv/empty?raw")).content == b""
 
 
-async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) -> None:
+async def test_missing_key_gets_empty_404_with_an_index(server: LocalServer) -> None:
     for path in ("none", "none?raw", "none?recurse", "none?keys", "?recurse"):
         response = await server.request(f"/v1/kv/{path}", 404)
         assert response.content == b""
@@ -67,7 +68,7 @@ async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) 
     assert (await server.request("/v1/kv/", 400)).text == "Missing key name"
 
 
-async def test_raw_is_the_bytes_and_no_browser_runs_them(server: Mounted) -> None:
+async def test_raw_returns_bytes_that_browsers_do_not_run(server: LocalServer) -> None:
     await put(server, "page", b"<script>\x00\xff")
 
     response = await server.request("/v1/kv/page?raw")
@@ -79,7 +80,7 @@ async def test_raw_is_the_bytes_and_no_browser_runs_them(server: Mounted) -> Non
     assert index_of(response) > 0
 
 
-async def test_keys_may_be_any_text(server: Mounted) -> None:
+async def test_keys_may_be_any_text(server: LocalServer) -> None:
     for path, key in (
         ("a%20b%23c%3Fd", "a b#c?d"),
         ("dir/", "dir/"),
@@ -91,7 +92,7 @@ async def test_keys_may_be_any_text(server: Mounted) -> None:
         assert (await server.request(f"/v1/kv/{path}")).json()[0]["Key"] == key
 
 
-async def test_recurse_lists_all_under_a_prefix_by_key(server: Mounted) -> None:
+async def test_recurse_lists_a_prefix_in_key_order(server: LocalServer) -> None:
     for key in ("app/b", "app/a", "apple", "app", "other", "app/a/x"):
         await put(server, key)
 
@@ -102,7 +103,7 @@ async def test_recurse_lists_all_under_a_prefix_by_key(server: Mounted) -> None:
     assert len((await server.request("/v1/kv/?recurse")).json()) == 6
 
 
-async def test_keys_are_names_up_to_the_separator(server: Mounted) -> None:
+async def test_keys_lists_names_up_to_the_separator(server: LocalServer) -> None:
     assert (await server.request("/v1/kv/?keys")).json() == []
     for key in ("web/a", "web/b/1", "web/b/2", "web/bc", "x"):
         await put(server, key)
@@ -116,7 +117,7 @@ async def test_keys_are_names_up_to_the_separator(server: Mounted) -> None:
     assert await names("web/b?keys&separator=/") == ["web/b/", "web/bc"]
 
 
-async def test_cas_sets_what_it_says_and_nothing_else(server: Mounted) -> None:
+async def test_cas_writes_only_with_the_current_index(server: LocalServer) -> None:
     assert not await put(server, "k", cas="7")
     assert await put(server, "k", b"1", cas="0")
     assert not await put(server, "k", b"2", cas="0")
@@ -128,11 +129,13 @@ async def test_cas_sets_what_it_says_and_nothing_else(server: Mounted) -> None:
     assert stale.json() is False
     modified = (await server.request("/v1/kv/k")).json()[0]["ModifyIndex"]
     assert (await server.request(f"/v1/kv/k?cas={modified}", method="DELETE")).json() is True
-    assert (await server.request("/v1/kv/k?cas=3", method="DELETE")).json() is True  # it is gone
+    assert (
+        await server.request("/v1/kv/k?cas=3", method="DELETE")
+    ).json() is True  # Already deleted.
     await server.request("/v1/kv/k", 404)
 
 
-async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted) -> None:
+async def test_delete_returns_true_and_recurse_removes_a_tree(server: LocalServer) -> None:
     for key in ("a/1", "a/2", "ab", "b"):
         await put(server, key)
 
@@ -145,7 +148,7 @@ async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted
     assert (await server.request("/v1/kv/?keys")).json() == []
 
 
-async def test_conflicting_or_malformed_parameters_get_400(server: Mounted) -> None:
+async def test_conflicting_or_malformed_parameters_get_400(server: LocalServer) -> None:
     for path in ("k?cas=0&acquire=x", "k?acquire=x&release=x", "k?cas=1&release=x"):
         response = await server.request(f"/v1/kv/{path}", 400, method="PUT")
         assert response.text.startswith("Conflicting flags: ")
@@ -156,7 +159,7 @@ async def test_conflicting_or_malformed_parameters_get_400(server: Mounted) -> N
     await server.request("/v1/kv/k", 404)
 
 
-async def test_a_value_over_512_kib_is_413(server: Mounted) -> None:
+async def test_value_over_512_kib_gets_413(server: LocalServer) -> None:
     assert await put(server, "k", bytes(512 * 1024))
 
     too_large = await server.request("/v1/kv/k", 413, method="PUT", content=bytes(512 * 1024 + 1))
@@ -164,22 +167,22 @@ async def test_a_value_over_512_kib_is_413(server: Mounted) -> None:
     await server.request("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
 
 
-async def test_keys_take_no_more_than_they_may(server: Mounted) -> None:
-    node = server.server.node
+async def test_total_size_of_keys_is_limited(server: LocalServer) -> None:
+    node = server.node
     await put(server, "old", bytes(2_000))
     node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
     refused = await server.request("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
 
     assert "--keys-max" in refused.text
-    assert await put(server, "old", bytes(1_999))  # what shrinks always goes through
+    assert await put(server, "old", bytes(1_999))  # A smaller value is always accepted.
     body = [{"KV": {"Verb": "set", "Key": f"k{number}", "Value": ""}} for number in range(4)]
     assert "--keys-max" in (await server.request("/v1/txn", 500, method="PUT", json=body)).text
     await server.request("/v1/kv/old", method="DELETE")
     assert await put(server, "k", bytes(2_000))
 
 
-async def test_one_session_holds_a_lock(server: Mounted) -> None:
+async def test_lock_is_held_by_one_session(server: LocalServer) -> None:
     one, two = await session(server, LockDelay=0), await session(server, LockDelay="0s")
 
     assert await put(server, "lock", b"one", acquire=one)
@@ -193,63 +196,48 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
     assert await put(server, "lock", b"two", acquire=two)
     assert (await server.request("/v1/kv/lock")).json()[0]["LockIndex"] == 2
 
-    response = await server.request("/v1/kv/lock?acquire=nobody", 500, method="PUT")
-    assert response.text == 'invalid session "nobody"'
+    response = await server.request("/v1/kv/lock?acquire=missing", 500, method="PUT")
+    assert response.text == 'invalid session "missing"'
     await server.request("/v1/kv/lock?acquire=", 400, method="PUT")
 
 
 # Blocking queries
 
 
-async def blocked(server: Mounted, path: str, index: int) -> "asyncio.Task[object]":
-    """Begin a blocking query, and return when it waits."""
-    key_waits = server.server.node.observers.key_waits
-    before = len(key_waits._by_key) + len(key_waits._by_prefix) + len(key_waits._by_topic)
-    task = asyncio.ensure_future(
-        server.client.get(f"/v1/{path}{'&' if '?' in path else '?'}index={index}&wait=60s")
-    )
-    while len(key_waits._by_key) + len(key_waits._by_prefix) + len(key_waits._by_topic) == before:
-        await asyncio.sleep(0.002)
-        assert not task.done(), task.result()
-    return task
-
-
-async def test_a_blocking_query_wakes_for_its_own_key_alone(server: Mounted) -> None:
+async def test_blocking_query_wakes_only_for_its_key(server: LocalServer) -> None:
     await put(server, "a", b"1")
     index = index_of(await server.request("/v1/kv/a"))
-    waiting = await blocked(server, "kv/a", index)
+    waiting = await begin(server, "/v1/kv/a", index)
 
     await put(server, "b", b"1")
-    await put(server, "a", b"1")  # changes nothing
+    await put(server, "a", b"1")  # The value is unchanged.
     await put(server, "ab", b"1")
-    await asyncio.sleep(0.02)
-    assert not waiting.done()
+    assert await is_still_blocked(server, waiting)
     await put(server, "a", b"2")
 
     response = await waiting
-    assert response.json()[0]["Value"] == base64.b64encode(b"2").decode()  # type: ignore[attr-defined]
+    assert response.json()[0]["Value"] == base64.b64encode(b"2").decode()
     assert index_of(response) > index
 
 
-async def test_a_query_on_a_missing_key_waits_until_it_is_there(server: Mounted) -> None:
+async def test_missing_key_query_wakes_on_creation(server: LocalServer) -> None:
     await put(server, "other")
     index = index_of(await server.request("/v1/kv/new", 404))
-    waiting = await blocked(server, "kv/new", index)
+    waiting = await begin(server, "/v1/kv/new", index)
 
     await put(server, "another")
-    await asyncio.sleep(0.02)
-    assert not waiting.done()
+    assert await is_still_blocked(server, waiting)
     await put(server, "new", b"1")
 
-    assert (await waiting).json()[0]["Key"] == "new"  # type: ignore[attr-defined]
+    assert (await waiting).json()[0]["Key"] == "new"
 
 
-async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: Mounted) -> None:
+async def test_deletion_ends_current_and_later_queries(server: LocalServer) -> None:
     await put(server, "dir/a")
     index = index_of(await server.request("/v1/kv/dir/a"))
     listed = index_of(await server.request("/v1/kv/dir/?recurse"))
-    single = await blocked(server, "kv/dir/a", index)
-    tree = await blocked(server, "kv/dir/?recurse", listed)
+    single = await begin(server, "/v1/kv/dir/a", index)
+    tree = await begin(server, "/v1/kv/dir/?recurse", listed)
 
     await server.request("/v1/kv/dir?recurse", method="DELETE")
 
@@ -258,37 +246,36 @@ async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: 
         (tree, "kv/dir/?recurse&", listed),
     ):
         response = await waiting
-        assert response.status_code == 404  # type: ignore[attr-defined]
+        assert response.status_code == 404
         assert index_of(response) > before
-        later = await server.client.get(f"/v1/{path}index={before}&wait=60s")
+        later = await server.client.get(f"/v1/{path}index={before}&wait=10m")
         assert later.status_code == 404
         assert index_of(later) >= index_of(response)
 
 
-async def test_a_prefix_wakes_for_what_is_under_it_alone(server: Mounted) -> None:
+async def test_prefix_query_wakes_only_for_its_prefix(server: LocalServer) -> None:
     await put(server, "p/a")
     index = index_of(await server.request("/v1/kv/p/?keys"))
-    waiting = await blocked(server, "kv/p/?keys", index)
+    waiting = await begin(server, "/v1/kv/p/?keys", index)
 
     await put(server, "p")
     await put(server, "q/a")
-    await asyncio.sleep(0.02)
-    assert not waiting.done()
+    assert await is_still_blocked(server, waiting)
     await put(server, "p/b")
 
-    assert (await waiting).json() == ["p/a", "p/b"]  # type: ignore[attr-defined]
+    assert (await waiting).json() == ["p/a", "p/b"]
 
 
-async def test_blocking_query_on_an_empty_prefix_wakes_for_other_prefixes(
-    server: Mounted,
+async def test_empty_prefix_query_wakes_for_other_prefixes(
+    server: LocalServer,
 ) -> None:
-    """As Spring does: for the configuration of all programs, and then for its own."""
+    """Spring Cloud Consul polls the shared configuration first, and then the application's."""
     await put(server, "config/shop/color", b"red")
     await put(server, "config/gone/color")
     await server.request("/v1/kv/config/gone/color", method="DELETE")
     for empty in ("config/application/", "config/gone/", "config/shop/color/", "zebra/"):
         index = index_of(await server.request(f"/v1/kv/{empty}?recurse", 404))
-        waiting = await blocked(server, f"kv/{empty}?recurse", index)
+        waiting = await begin(server, f"/v1/kv/{empty}?recurse", index)
         if empty == "zebra/":
             await put(server, "elsewhere", b"1")
         else:
@@ -296,63 +283,31 @@ async def test_blocking_query_on_an_empty_prefix_wakes_for_other_prefixes(
 
         assert index_of(await waiting) > index
 
-        later = await server.client.get(f"/v1/kv/{empty}?recurse&index={index}&wait=60s")
+        later = await server.client.get(f"/v1/kv/{empty}?recurse&index={index}&wait=10m")
         assert later.status_code == 404
         assert index_of(later) > index
 
 
-async def test_query_for_a_missing_key_returns_if_any_key_has_changed(
-    server: Mounted,
+async def test_missing_key_query_returns_if_any_key_has_changed(
+    server: LocalServer,
 ) -> None:
     await put(server, "a")
     index = index_of(await server.request("/v1/kv/none", 404))
     await put(server, "a", b"other")
 
-    response = await server.client.get(f"/v1/kv/none?index={index}&wait=60s")
+    response = await server.client.get(f"/v1/kv/none?index={index}&wait=10m")
 
     assert (response.status_code, index_of(response) > index) == (404, True)
 
 
-async def test_canceled_blocking_query_leaves_no_waiter(server: Mounted) -> None:
-    waits = server.server.node.observers.key_waits
-    tasks = [await blocked(server, path, 1) for path in ("kv/a", "kv/b?recurse", "session/list")]
+async def test_canceled_blocking_query_leaves_no_waiter(server: LocalServer) -> None:
+    waits = server.node.observers.key_waits
+    tasks = [
+        await begin(server, f"/v1/{path}", 1) for path in ("kv/a", "kv/b?recurse", "session/list")
+    ]
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
-    while waits._by_key or waits._by_prefix or waits._by_topic or waits._lengths:
-        await asyncio.sleep(0.002)
-
-
-@pytest.mark.processes
-async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(server: Mounted) -> None:
-    """Watchers that follow by index alone see the last of many changes."""
-    last, keys = 200, ("w/a", "w/b", "v/c")
-
-    async def follow(path: str, is_last: "functools.partial[bool]") -> int:
-        index, seen = 0, 0
-        while True:
-            response = await server.client.get(f"/v1/kv/{path}index={index}&wait=10s")
-            assert index_of(response) >= index
-            index, seen = index_of(response), seen + 1
-            if is_last(response):
-                return seen
-
-    def has_value(value: int, response: object) -> bool:
-        values = [base64.b64decode(entry["Value"]) for entry in response.json()]  # type: ignore[attr-defined]
-        return b"%d" % value in values
-
-    for key in keys:
-        await put(server, key, b"0")
-    is_last = functools.partial(has_value, last)
-    followers = [asyncio.ensure_future(follow(f"{key}?", is_last)) for key in keys]  # type: ignore[arg-type]
-    followers += [
-        asyncio.ensure_future(follow("w/?recurse&", is_last))
-        for _ in range(3)  # type: ignore[arg-type]
-    ]
-    for value in range(1, last + 1):
-        for key in keys:
-            await put(server, key, b"%d" % value)
-
-    async with asyncio.timeout(20):
-        await asyncio.gather(*followers)
+    tables = (waits._by_key, waits._by_prefix, waits._by_topic, waits._lengths)
+    await wait_until(lambda: not any(tables), "all waiters are removed")

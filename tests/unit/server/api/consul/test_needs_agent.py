@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 
 REMOTE = {"x-forwarded-for": "10.0.0.7"}
 NAMED = REMOTE | {"x-waypost-node": "m1"}
@@ -25,7 +25,7 @@ def server_options() -> dict[str, Any]:
     ],
 )
 async def test_remote_client_is_advised_to_use_an_agent(
-    server: Mounted, path: str, refused: object, accepted: object
+    server: LocalServer, path: str, refused: object, accepted: object
 ) -> None:
     path = f"/v1/{path}"
     response = await server.request(path, 400, method="PUT", json=refused, headers=REMOTE)
@@ -37,8 +37,6 @@ async def test_remote_client_is_advised_to_use_an_agent(
 
 @pytest.mark.parametrize("server_options", [{}])
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
-async def test_clients_of_an_unknown_proxy_cannot_list_a_shared_node(
-    server: Mounted, path: str
-) -> None:
+async def test_unknown_proxy_cannot_list_a_shared_node(server: LocalServer, path: str) -> None:
     assert "waypost agent" in (await server.request(path, 400, headers=REMOTE)).text
     await server.request(path, headers=NAMED)

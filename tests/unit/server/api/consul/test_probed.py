@@ -1,13 +1,14 @@
 """Tests for health checks that are registered through the Consul API and run by Waypost."""
 
-import asyncio
 import json
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
 from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import Check, validate_check
 from waypost.errors import Invalid
@@ -15,62 +16,66 @@ from waypost.errors import Invalid
 REGISTER = "/v1/agent/service/register"
 
 
-async def until_status(server: Mounted, check_id: str, status: str) -> dict[str, Any]:
-    async with asyncio.timeout(20):
-        while True:
-            shown: dict[str, Any] = (await server.request("/v1/agent/checks")).json()[check_id]
-            if shown["Status"] == status:
-                return shown
-            await asyncio.sleep(0.02)
+async def check_with(server: LocalServer, check_id: str, status: str, output: str = "") -> Any:
+    """Wait until a check has a status and its output contains a text, and return the check."""
+
+    async def matching() -> Any:
+        check = (await server.request("/v1/agent/checks")).json()[check_id]
+        return check["Status"] == status and output in check["Output"] and check
+
+    return await wait_until(matching, f"{check_id} is {status} with the output {output!r}")
 
 
-async def test_a_ttl_that_nobody_renews_runs_out(server: Mounted) -> None:
+async def test_unrenewed_ttl_check_becomes_critical(server: LocalServer) -> None:
     body = {"Name": "web", "Port": 80, "Check": {"TTL": "100ms", "Status": "passing"}}
     await server.request(REGISTER, method="PUT", json=body)
 
-    shown = await until_status(server, "service:web", "critical")
+    shown = await check_with(server, "service:web", "critical")
 
     assert shown["Output"].startswith("TTL expired")
     assert (await server.request("/v1/health/service/web?passing")).json() == []
-    await server.request("/v1/agent/check/pass/service:web", method="PUT")
-    await until_status(server, "service:web", "passing")
+
+    async def is_passing_after_renewal() -> bool:
+        await server.request("/v1/agent/check/pass/service:web", method="PUT")
+        return await passing(server, "web") == ["web"]
+
+    # On a busy machine, the TTL can expire again between the two requests.
+    await wait_until(is_passing_after_renewal, "the renewed check is passing")
 
 
-async def test_an_http_check_is_made(server: Mounted) -> None:
-    url = f"http://{server.server.http_address}/"
+async def test_http_and_tcp_checks_are_probed(server: LocalServer) -> None:
+    url = f"http://{server.http_address}/"
     body = {
         "Name": "web",
         "Port": 80,
         "Checks": [
             {"CheckID": "page", "HTTP": url, "Interval": "1s", "Timeout": "5s"},
             {"CheckID": "none", "HTTP": f"{url}nothing", "Interval": "1s", "Timeout": "5s"},
-            {"CheckID": "port", "TCP": server.server.http_address, "Interval": "1s"},
+            {"CheckID": "port", "TCP": server.http_address, "Interval": "1s"},
         ],
     }
     await server.request(REGISTER, method="PUT", json=body)
 
-    shown = await until_status(server, "page", "passing")
+    shown = await check_with(server, "page", "passing")
     assert "200" in shown["Output"]
-    await until_status(server, "port", "passing")
-    async with asyncio.timeout(20):
-        while "404" not in (await until_status(server, "none", "critical"))["Output"]:
-            await asyncio.sleep(0.05)
+    await check_with(server, "port", "passing")
+    await check_with(server, "none", "critical", "404")
 
 
-async def test_an_alias_is_as_the_service_that_it_names(server: Mounted) -> None:
+async def test_alias_check_mirrors_its_service(server: LocalServer) -> None:
     web = {"Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}
     await server.request(REGISTER, method="PUT", json=web)
     side = {"Name": "side", "Port": 81, "Check": {"CheckID": "as-web", "AliasService": "web"}}
     await server.request(REGISTER, method="PUT", json=side)
 
-    await until_status(server, "as-web", "passing")
+    await check_with(server, "as-web", "passing")
     await server.request("/v1/agent/check/fail/service:web", method="PUT")
-    await until_status(server, "as-web", "critical")
+    await check_with(server, "as-web", "critical")
     await server.request("/v1/agent/check/pass/service:web", method="PUT")
-    await until_status(server, "as-web", "passing")
+    await check_with(server, "as-web", "passing")
     await server.request("/v1/agent/maintenance?enable=true", method="PUT")
     await server.request("/v1/agent/check/warn/service:web", method="PUT")
-    await until_status(server, "as-web", "warning")  # the node's own check counts for both
+    await check_with(server, "as-web", "warning")  # The alias ignores the shared node check.
 
 
 SCRIPT = {
@@ -80,19 +85,19 @@ SCRIPT = {
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_is_run_where_the_node_was_told_to(server: Mounted) -> None:
+async def test_script_check_runs_if_scripts_are_enabled(server: LocalServer) -> None:
     await server.request(REGISTER, method="PUT", json=SCRIPT)
 
-    shown = await until_status(server, "c", "passing")
+    shown = await check_with(server, "c", "passing")
     assert (shown["Type"], shown["Interval"], shown["Output"]) == ("script", "1s", "7\n")
     assert "sh" not in str(shown["Definition"])
     by_name = {"ID": "d", "Name": "d", "ScriptArgs": ["sh", "-c", "exit 1"], "Interval": "1s"}
     await server.request("/v1/agent/check/register", method="PUT", json=by_name)
-    await until_status(server, "d", "warning")
+    await check_with(server, "d", "warning")
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None:
+async def test_invalid_script_check_is_rejected(server: LocalServer) -> None:
     for check, message in (
         ({"Args": ["true"]}, "Interval must be > 0"),
         ({"Args": [""], "Interval": "1s"}, "check.args"),
@@ -106,9 +111,9 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server: Mounted) -> None:
+async def test_script_from_a_browser_or_proxy_is_rejected(server: LocalServer) -> None:
     for header in (
-        {"Origin": f"http://{server.server.http_address}"},  # a page, perhaps by rebinding
+        {"Origin": f"http://{server.http_address}"},  # A page could use DNS rebinding.
         {"X-Forwarded-For": "10.0.0.7"},
         {"Forwarded": "for=10.0.0.7"},
         {"Via": "1.1 proxy"},
@@ -119,8 +124,8 @@ async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server:
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounted) -> None:
-    url = f"http://{server.server.http_address}{REGISTER}"
+async def test_probe_cannot_register_a_script_with_its_own_node(server: LocalServer) -> None:
+    url = f"http://{server.http_address}{REGISTER}"
     probe = {
         "CheckID": "probe",
         "HTTP": url,
@@ -131,20 +136,18 @@ async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounte
     }
     await server.request(REGISTER, method="PUT", json={"Name": "web", "Port": 80, "Check": probe})
 
-    async with asyncio.timeout(20):
-        while "--check-scripts" not in (await until_status(server, "probe", "critical"))["Output"]:
-            await asyncio.sleep(0.05)
+    await check_with(server, "probe", "critical", "--check-scripts")
     assert list((await server.request("/v1/agent/services")).json()) == ["web"]
     for name in ("Transfer-Encoding", "content-length", "Connection"):
-        probe["Header"] = {name: ["chunked"]}  # with a second request in the body
+        probe["Header"] = {name: ["chunked"]}  # This would allow a second request in the body.
         body = {"Name": "web", "Port": 80, "Check": probe}
         await server.request(REGISTER, method="PUT", json=body)
         (state,) = server.registry.unfiltered.catalog.checks.own(("web", "web"))
-        assert state.check.headers == {}, "how long a request is, the prober says"
+        assert state.check.headers == {}, "only the prober may set the framing headers"
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_no_other_api_takes_a_script(server: Mounted) -> None:
+async def test_other_apis_reject_script_checks(server: LocalServer) -> None:
     await server.register("job", "job")
     path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.unfiltered.name
     response = await server.request(path, 400, method="PUT", json={"kind": "script"})
@@ -157,31 +160,33 @@ async def test_no_other_api_takes_a_script(server: Mounted) -> None:
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_of_another_node_is_left_to_that_one(server: Mounted) -> None:
+async def test_script_of_another_node_is_not_run(server: LocalServer, tmp_path: Path) -> None:
     await server.register("job", "job", node=server.registry.unfiltered.name)
     theirs = Check("c", kind="script", args=("true",), runs_on="elsewhere", interval_ms=1_000)
-    own = msgspec.structs.replace(theirs, id="own", runs_on=server.registry.unfiltered.name)
+    runs = tmp_path / "runs"
+    args = ("sh", "-c", 'echo >> "$0"', str(runs))
+    own = msgspec.structs.replace(theirs, id="own", args=args, runs_on=server.node.name)
     await server.registry.write([PutCheck("job", "job", "", each) for each in (theirs, own)])
 
-    await until_status(server, "own", "passing")
-    await asyncio.sleep(1.2)  # longer than the interval
-    shown = await until_status(server, "c", "critical")
+    await check_with(server, "own", "passing")
+    await wait_until(lambda: len(runs.read_text()) >= 3, "a whole interval has passed")
+    shown = await check_with(server, "c", "critical")
     assert shown["Output"] == ""
 
 
-async def test_a_node_that_was_not_told_to_takes_no_script(server: Mounted) -> None:
+async def test_script_is_rejected_by_default(server: LocalServer) -> None:
     response = await server.request(REGISTER, 400, method="PUT", json=SCRIPT)
 
     assert "started with --check-scripts" in response.text
 
 
-async def passing(server: Mounted, service: str) -> list[str]:
+async def passing(server: LocalServer, service: str) -> list[str]:
     entries = (await server.request(f"/v1/health/service/{service}?passing")).json()
     return [entry["Service"]["ID"] for entry in entries]
 
 
-async def test_a_check_that_is_registered_again_keeps_how_it_is(server: Mounted) -> None:
-    """Configuration management does so every few minutes, with the ``Status`` of the first day."""
+async def test_reregistered_check_keeps_its_status(server: LocalServer) -> None:
+    """Configuration management tools repeat a registration with its initial ``Status``."""
     for path, service in ((REGISTER, {}), ("/v1/agent/check/register", {"ServiceID": "web"})):
         await server.request(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
         check = {"ID": "beat", "Name": "beat", "TTL": "1h", "Status": "critical", **service}
@@ -198,12 +203,12 @@ async def test_a_check_that_is_registered_again_keeps_how_it_is(server: Mounted)
         await server.request("/v1/agent/check/fail/beat", method="PUT")
         check["Status"] = "passing"
         await server.request(path, method="PUT", json=body)
-        assert await passing(server, "web") == [], "a dead one does not come back to life"
+        assert await passing(server, "web") == [], "a failed check must stay critical"
         await server.request("/v1/agent/service/deregister/web", method="PUT")
 
 
-async def test_of_several_services_with_one_check_id_the_last_has_it_and_each_gets_healthy(
-    server: Mounted,
+async def test_shared_check_id_moves_to_the_last_service(
+    server: LocalServer,
 ) -> None:
     for number in range(1, 4):
         check = {"CheckID": "alive", "TTL": "1h"}
@@ -219,7 +224,7 @@ async def test_of_several_services_with_one_check_id_the_last_has_it_and_each_ge
     assert (shown["ServiceID"], shown["Status"]) == ("", "passing")
 
 
-async def test_a_check_id_is_one_check_of_its_node_in_the_catalog_too(server: Mounted) -> None:
+async def test_catalog_check_id_is_unique_per_node(server: LocalServer) -> None:
     node = {"Node": "m1", "Address": "10.0.0.1"}
     alive = {"CheckID": "alive", "Name": "alive", "Status": "critical"}
     for number in (1, 2):
@@ -233,7 +238,7 @@ async def test_a_check_id_is_one_check_of_its_node_in_the_catalog_too(server: Mo
     assert await passing(server, "worker") == ["w-1", "w-2"]
 
 
-async def test_a_service_that_gets_another_name_keeps_its_named_check(server: Mounted) -> None:
+async def test_renamed_service_keeps_its_named_check(server: LocalServer) -> None:
     for name in ("old", "new"):
         check = {"CheckID": "c", "TTL": "1h"}
         body = {"Name": name, "ID": "one", "Port": 80, "Check": check}
@@ -245,8 +250,8 @@ async def test_a_service_that_gets_another_name_keeps_its_named_check(server: Mo
     assert await passing(server, "old") == []
 
 
-async def test_a_service_is_registered_though_its_check_can_never_pass(server: Mounted) -> None:
-    """As in Consul, where such a check is critical, and says why."""
+async def test_check_with_invalid_target_is_registered_as_critical(server: LocalServer) -> None:
+    """Consul also accepts such a check, and gives the reason in its output."""
     for check in (
         {"HTTP": "localhost:8080/health", "Status": "passing"},
         {"HTTP": "/health"},
@@ -260,14 +265,14 @@ async def test_a_service_is_registered_though_its_check_can_never_pass(server: M
             shown = (await server.request("/v1/agent/checks")).json()["service:web"]
             assert (shown["Status"], shown["Interval"]) == ("critical", "10s")
             assert "is not valid for a check of kind" in shown["Output"]
-    body["Check"] = {"HTTP": f"http://{server.server.http_address}/", "Interval": "10s"}
+    body["Check"] = {"HTTP": f"http://{server.http_address}/", "Interval": "10s"}
     await server.request(REGISTER, method="PUT", json=body)
-    await until_status(server, "service:web", "passing")
+    await check_with(server, "service:web", "passing")
 
 
-async def test_an_alias_may_name_a_service_that_is_still_to_come(server: Mounted) -> None:
+async def test_alias_may_name_a_service_that_registers_later(server: LocalServer) -> None:
     side = {"Name": "side", "Port": 81, "Check": {"CheckID": "as-web", "AliasService": "web"}}
     await server.request(REGISTER, method="PUT", json=side)
-    await until_status(server, "as-web", "critical")
+    await check_with(server, "as-web", "critical")
     await server.request(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
-    await until_status(server, "as-web", "passing")
+    await check_with(server, "as-web", "passing")

@@ -8,7 +8,9 @@ the status of their checks.
 import asyncio
 from typing import Any
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import waits_of
 
 HEADERS = {
     "accept-encoding": "gzip",
@@ -20,7 +22,7 @@ ALL_SERVICES = "/v1/catalog/services?stale=&wait=120000ms"
 SERVICE = "/v1/health/service/web?stale=&tag=a&wait=120000ms"
 
 
-async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
+async def query(server: LocalServer, path: str, index: int = 0) -> tuple[Any, int]:
     at = f"&index={index}" if index else ""
     response = await server.request(path + at, headers=HEADERS)
     assert response.headers["content-type"] == "application/json"
@@ -30,31 +32,31 @@ async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
     return response.json(), int(response.headers["x-consul-index"])
 
 
-async def test_it_finds_the_datacenter(server: Mounted) -> None:
+async def test_agent_self_has_the_datacenter(server: LocalServer) -> None:
     response = await server.request("/v1/agent/self", headers=HEADERS)
 
     assert response.json()["Config"]["Datacenter"] == "dc1"
 
 
-async def test_it_finds_services_and_follows_their_list(server: Mounted) -> None:
-    found, index = await sent(server, ALL_SERVICES)
-    assert found == {"consul": []}
+async def test_service_list_is_discovered_and_watched(server: LocalServer) -> None:
+    services, index = await query(server, ALL_SERVICES)
+    assert services == {"consul": []}
     assert index > 0
 
-    waiting = asyncio.create_task(sent(server, ALL_SERVICES, index))
-    await asyncio.sleep(0.05)
+    waiting = asyncio.create_task(query(server, ALL_SERVICES, index))
+    await wait_until(lambda: len(waits_of(server)), "the query is blocked")
     await server.register("web", "w-1", tags=("a", "b"))
 
-    found, later = await asyncio.wait_for(waiting, 5)
-    assert found == {"consul": [], "web": ["a", "b"]}
+    services, later = await waiting
+    assert services == {"consul": [], "web": ["a", "b"]}
     assert later > index
 
 
-async def test_it_finds_instances_with_what_its_labels_are_made_of(server: Mounted) -> None:
+async def test_instances_have_the_fields_for_labels(server: LocalServer) -> None:
     await server.register("web", "w-1", tags=("a", "b"), meta={"team": "x"}, port=9100)
     await server.register("web", "w-2", tags=("b",))
 
-    (entry,), index = await sent(server, SERVICE)
+    (entry,), index = await query(server, SERVICE)
 
     node, service = entry["Node"], entry["Service"]
     assert (node["Node"], node["Address"], node["Datacenter"]) == ("10.0.0.1", "10.0.0.1", "dc1")
@@ -63,15 +65,15 @@ async def test_it_finds_instances_with_what_its_labels_are_made_of(server: Mount
     assert (service["ID"], service["Address"], service["Port"]) == ("w-1", "10.0.0.1", 9100)
     assert (service["Tags"], service["Meta"]) == (["a", "b"], {"team": "x"})
     assert {each["Status"] for each in entry["Checks"]} == {"passing"}
-    waiting = asyncio.create_task(sent(server, SERVICE, index))
-    await asyncio.sleep(0.05)
+    waiting = asyncio.create_task(query(server, SERVICE, index))
+    await wait_until(lambda: len(waits_of(server)), "the query is blocked")
     await server.registry.set_health("web", "w-1", "critical")
-    (entry,), later = await asyncio.wait_for(waiting, 5)
+    (entry,), later = await waiting
     assert "critical" in {each["Status"] for each in entry["Checks"]}
     assert later > index
 
 
-async def test_it_chooses_by_node_meta_and_by_filter(server: Mounted) -> None:
+async def test_node_meta_and_filter_select_services(server: LocalServer) -> None:
     for name, rack in (("web", "r1"), ("db", "r2")):
         body = {
             "Node": f"node-{rack}",
@@ -81,8 +83,8 @@ async def test_it_chooses_by_node_meta_and_by_filter(server: Mounted) -> None:
         }
         await server.request("/v1/catalog/register", method="PUT", json=body)
 
-    assert (await sent(server, SERVICES))[0] == {"web": ["a"]}
-    chosen = "&filter=NodeMeta.rack+%3D%3D+%22r2%22"
-    assert (await sent(server, ALL_SERVICES + chosen))[0] == {"db": ["a"]}
-    chosen = "&filter=Service.Tags+contains+%22z%22"
-    assert (await sent(server, SERVICE + chosen))[0] == []
+    assert (await query(server, SERVICES))[0] == {"web": ["a"]}
+    selector = "&filter=NodeMeta.rack+%3D%3D+%22r2%22"
+    assert (await query(server, ALL_SERVICES + selector))[0] == {"db": ["a"]}
+    selector = "&filter=Service.Tags+contains+%22z%22"
+    assert (await query(server, SERVICE + selector))[0] == []

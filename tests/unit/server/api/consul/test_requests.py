@@ -1,6 +1,5 @@
 """Tests for arbitrary requests, and for selecting the agent by the client's address."""
 
-import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator
@@ -8,35 +7,28 @@ from collections.abc import AsyncIterator
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.nodes import running_server
 from tests.unit.server.api.direct import DirectClient
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
-from waypost._server.app import build_features
-from waypost._server.cluster.startup import NodeConfig, open_node
-from waypost._server.registry.operations.services import NodeRegistry
 
 
 @contextlib.asynccontextmanager
 async def api() -> AsyncIterator[DirectClient]:
-    node = await open_node(NodeConfig(), on_fatal=print)
-    try:
-        registry = NodeRegistry(node)
-        yield DirectClient(
-            ConsulApi(build_features(registry), registry.unfiltered, "10.0.0.1:8300")
-        )
-    finally:
-        await node.stop()
+    async with running_server(http_port=None) as server:
+        registry = server.registry
+        yield DirectClient(ConsulApi(server.features, registry.unfiltered, "10.0.0.1:8300"))
 
 
-async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() -> None:
+async def test_node_is_chosen_by_header_or_client_address() -> None:
     async with api() as client:
         body = json.dumps({"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}).encode()
         path = "/v1/agent/service/register"
         for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
             assert await client.request("PUT", path, body=body, host=host) == (200, b"")
         await client.request("PUT", path, body=body, headers={"x-waypost-node": "m1"})
-        _, reported = await client.request("GET", "/v1/health/service/web")
-        nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(reported)}
+        _, content = await client.request("GET", "/v1/health/service/web")
+        nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(content)}
         assert nodes == {
             "10.0.0.9": "10.0.0.9",
             "local": "10.0.0.1",
@@ -44,17 +36,17 @@ async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() 
             "2001:db8::1": "2001:db8::1",
             "m1": "10.0.0.9",
         }
-        _, reported = await client.request("GET", "/v1/agent/services", host="127.0.0.2")
-        assert list(json.loads(reported)) == ["web"]
-        _, reported = await client.request("GET", "/v1/agent/services", host="10.0.0.8")
-        assert json.loads(reported) == {}
+        _, content = await client.request("GET", "/v1/agent/services", host="127.0.0.2")
+        assert list(json.loads(content)) == ["web"]
+        _, content = await client.request("GET", "/v1/agent/services", host="10.0.0.8")
+        assert json.loads(content) == {}
 
 
 _PATHS = sorted({operation.path for operation in ROUTES})
 _words = st.sampled_from(
     ["web", "consul", "", "a/b", "é", "%", "..", "x" * 300, "service:web", "local", "any"]
 )
-_GIVEN = """
+_PARAMETERS = """
     index=1 index=x wait=1ms wait= filter=a== filter=Node==x stale near=_agent tag= tag=A&tag=b
     node-meta=a passing passing=2 dc=dc1 dc=x pretty hash=x enable=true cas=0 acquire=x recurse
     keys raw flags=x token=t node=%00 node=m1 %ff=%ff peer=p cached max_stale=1h consistent
@@ -64,7 +56,7 @@ _NAMES = """
     Name ID Node Address Port Tags Meta Check Checks TTL HTTP Interval Status Service Weights
     Passing ServiceID KV Key Verb Value Session LockDelay Header TaggedAddresses CheckID
 """
-_parameters = st.sampled_from([*_GIVEN.split(), "note=" + "n" * 5000])
+_parameters = st.sampled_from([*_PARAMETERS.split(), "note=" + "n" * 5000])
 _names = st.sampled_from(_NAMES.split())
 _values = st.recursive(
     st.none()
@@ -80,9 +72,11 @@ _requests = st.tuples(
     st.sampled_from(["GET", "PUT", "DELETE", "OPTIONS", "HEAD", "POST"]),
     st.sampled_from(_PATHS),
     _words,
-    # Who waits for a change of what nobody changes waits for minutes, unless told otherwise first.
+    # Without a short wait, a query with an index would block for minutes.
     st.lists(_parameters, max_size=3).map(
-        lambda given: "&".join([*(["wait=1ms"] if "index=1" in given else []), *given])
+        lambda parameters: "&".join(
+            [*(["wait=1ms"] if "index=1" in parameters else []), *parameters]
+        )
     ),
     _bodies,
 )
@@ -93,16 +87,16 @@ _requests = st.tuples(
 async def test_arbitrary_request_causes_no_internal_error(
     requests: list[tuple[str, str, str, str, bytes]],
 ) -> None:
-    async with api() as client, asyncio.timeout(60):
+    async with api() as client:
         for method, path, rest, query, body in requests:
             request = "/v1/" + path.replace("{rest}", rest)
-            status, reported = await client.request(method, request, query=query, body=body)
+            status, content = await client.request(method, request, query=query, body=body)
             assert 200 <= status < 600
-            assert not reported.startswith(b"internal error"), (method, request, query, body)
+            assert not content.startswith(b"internal error"), (method, request, query, body)
 
 
-async def test_a_body_nested_without_end_is_refused() -> None:
+async def test_deeply_nested_body_gets_400() -> None:
     async with api() as client:
         for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
-            status, reported = await client.request("PUT", "/v1/agent/service/register", body=body)
-            assert status == 400, reported
+            status, content = await client.request("PUT", "/v1/agent/service/register", body=body)
+            assert status == 400, content

@@ -5,24 +5,25 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
 from waypost._protocol.commands import Attach
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.registry.writes.errors import unwrap
 
 
-async def create(server: Mounted, **fields: object) -> str:
+async def create(server: LocalServer, **fields: object) -> str:
     response = await server.request("/v1/session/create", method="PUT", json=fields)
     assert list(response.json()) == ["ID"]
     return str(response.json()["ID"])
 
 
-async def info(server: Mounted, session: str) -> Any:
+async def info(server: LocalServer, session: str) -> Any:
     (shown,) = (await server.request(f"/v1/session/info/{session}")).json()
     return shown
 
 
-async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) -> None:
+async def test_session_has_the_fields_and_defaults_of_consul(server: LocalServer) -> None:
     response = await server.request("/v1/session/create", method="PUT")
     session = response.json()["ID"]
 
@@ -43,7 +44,7 @@ async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) 
     assert shown["CreateIndex"] > 0
 
 
-async def test_session_keeps_the_requested_settings(server: Mounted) -> None:
+async def test_session_keeps_the_requested_settings(server: LocalServer) -> None:
     session = await create(
         server,
         name="worker",
@@ -60,7 +61,7 @@ async def test_session_keeps_the_requested_settings(server: Mounted) -> None:
     assert shown["NodeChecks"] == []
 
 
-async def test_a_session_ends_with_a_check_of_its_node(server: Mounted) -> None:
+async def test_session_ends_when_its_check_fails(server: LocalServer) -> None:
     service = {"Name": "web", "Check": {"TTL": "60s", "Status": "passing"}}
     await server.request("/v1/agent/service/register", method="PUT", json=service)
     checks = [{"ID": "service:web", "Namespace": ""}]
@@ -78,7 +79,7 @@ async def test_a_session_ends_with_a_check_of_its_node(server: Mounted) -> None:
     assert "'service:web'" in refused.text
 
 
-async def test_a_session_is_on_a_node_that_is_known(server: Mounted) -> None:
+async def test_session_needs_a_registered_node(server: LocalServer) -> None:
     refused = await server.request("/v1/session/create", 500, method="PUT", json={"Node": "far"})
     assert refused.text == "Missing node registration"
     node = {"Node": "far", "Address": "10.0.0.9"}
@@ -91,17 +92,15 @@ async def test_a_session_is_on_a_node_that_is_known(server: Mounted) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "ns"),
+    ("delay", "ns"),
     [(20, 20 * 10**9), ("500ms", 500_000_000), (3 * 10**9, 3 * 10**9), (0, 0), ("3h", 60 * 10**9)],
 )
-async def test_a_lock_delay_may_be_said_in_every_way(
-    server: Mounted, given: object, ns: int
-) -> None:
-    session = await create(server, LockDelay=given)
+async def test_lock_delay_accepts_every_form(server: LocalServer, delay: object, ns: int) -> None:
+    session = await create(server, LockDelay=delay)
     assert (await info(server, session))["LockDelay"] == ns
 
 
-async def test_invalid_session_is_rejected(server: Mounted) -> None:
+async def test_invalid_session_is_rejected(server: LocalServer) -> None:
     for fields, status, message in (
         ({"Behavior": "keep"}, 400, "Invalid Behavior setting 'keep'"),
         ({"TTL": "5s"}, 500, "must be between [10s=24h0m0s]"),
@@ -117,13 +116,13 @@ async def test_invalid_session_is_rejected(server: Mounted) -> None:
     assert (await server.request("/v1/session/list")).json() == []
 
 
-async def test_one_that_is_unknown_is_an_empty_list_and_destroyed_already(server: Mounted) -> None:
-    response = await server.request("/v1/session/info/nobody")
+async def test_unknown_session_is_empty_and_cannot_be_renewed(server: LocalServer) -> None:
+    response = await server.request("/v1/session/info/missing")
     assert response.json() == []
     assert int(response.headers["x-consul-index"]) >= 1
-    assert (await server.request("/v1/session/destroy/nobody", method="PUT")).json() is True
-    renewed = await server.request("/v1/session/renew/nobody", 404, method="PUT")
-    assert renewed.text == "Session id 'nobody' not found"
+    assert (await server.request("/v1/session/destroy/missing", method="PUT")).json() is True
+    renewed = await server.request("/v1/session/renew/missing", 404, method="PUT")
+    assert renewed.text == "Session id 'missing' not found"
     for path in ("info/", "destroy/", "renew/"):
         method = "GET" if path == "info/" else "PUT"
         assert (
@@ -131,7 +130,7 @@ async def test_one_that_is_unknown_is_an_empty_list_and_destroyed_already(server
         ).text == "Missing session"
 
 
-async def test_lists_are_of_all_or_of_a_node_by_id(server: Mounted) -> None:
+async def test_session_lists_are_sorted_and_filtered_by_node(server: LocalServer) -> None:
     sessions = sorted([await create(server, Name=name) for name in "abc"])
 
     listed = await server.request("/v1/session/list")
@@ -142,7 +141,7 @@ async def test_lists_are_of_all_or_of_a_node_by_id(server: Mounted) -> None:
     await server.request("/v1/session/node/", 400)
 
 
-async def test_destroying_a_session_frees_its_keys_after_the_lock_delay(server: Mounted) -> None:
+async def test_destroyed_session_releases_keys_with_a_lock_delay(server: LocalServer) -> None:
     one, two = await create(server, LockDelay="10s"), await create(server)
     await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
 
@@ -151,10 +150,10 @@ async def test_destroying_a_session_frees_its_keys_after_the_lock_delay(server: 
     (entry,) = (await server.request("/v1/kv/lock")).json()
     assert "Session" not in entry
     again = await server.request(f"/v1/kv/lock?acquire={two}", method="PUT", content=b"y")
-    assert again.json() is False  # until 10 s have passed
+    assert again.json() is False  # The lock delay has not elapsed.
 
 
-async def test_a_session_may_take_its_keys_with_it(server: Mounted) -> None:
+async def test_delete_behavior_removes_the_keys_of_a_session(server: LocalServer) -> None:
     one = await create(server, Behavior="delete")
     await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
 
@@ -163,78 +162,81 @@ async def test_a_session_may_take_its_keys_with_it(server: Mounted) -> None:
     await server.request("/v1/kv/lock", 404)
 
 
-async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -> None:
+async def test_renewal_writes_nothing_to_the_log(server: LocalServer) -> None:
     one = await create(server, TTL="10s")
     revision = server.registry.unfiltered.revision
-    node = server.server.node
-    held = node.sessions.find(session_of(one))
-    assert held is not None
-    last_contact_ns = held.last_contact_ns
+    node = server.node
+    lease = node.sessions.find(session_of(one))
+    assert lease is not None
+    last_contact_ns = lease.last_contact_ns
 
     response = await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     assert response.json() == [await info(server, one)]
     assert "x-consul-index" not in response.headers
     assert server.registry.unfiltered.revision == revision
-    assert held.last_contact_ns > last_contact_ns
+    assert lease.last_contact_ns > last_contact_ns
 
 
-async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_before(
-    server: Mounted,
+async def test_unrenewed_session_ends_after_twice_its_ttl(
+    server: LocalServer,
 ) -> None:
-    node = server.server.node
+    node = server.node
     one = await create(server, TTL="10s", LockDelay="0s")
     await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
-    held = node.sessions.find(session_of(one))
-    assert held is not None
+    lease = node.sessions.find(session_of(one))
+    assert lease is not None
 
-    node.sessions.tick(held.last_contact_ns + 19_900_000_000)
+    node.sessions.tick(lease.last_contact_ns + 19_900_000_000)
     assert await info(server, one)
     await server.request(f"/v1/session/renew/{one}", method="PUT")
-    node.sessions.tick(held.last_contact_ns + 19_900_000_000)
+    node.sessions.tick(lease.last_contact_ns + 19_900_000_000)
     assert await info(server, one)
-    node.sessions.tick(held.last_contact_ns + 20_000_000_001)
-    while (await server.request(f"/v1/session/info/{one}")).json():
-        pass
+    node.sessions.tick(lease.last_contact_ns + 20_000_000_001)
+    await wait_until(lambda: not node.catalog.lock_sessions.find(one), "the session has ended")
+    assert (await server.request(f"/v1/session/info/{one}")).json() == []
 
     assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
     await server.request(f"/v1/session/renew/{one}", 404, method="PUT")
 
 
-async def test_a_session_of_an_older_build_has_its_whole_lease_from_its_next_renewal_on(
-    server: Mounted,
+async def test_renewal_restores_the_full_lease_of_a_session(
+    server: LocalServer,
 ) -> None:
-    one, node = await create(server, TTL="10s"), server.server.node
+    one, node = await create(server, TTL="10s"), server.node
     done = await server.registry.write([Attach(session_of(one), node.name, 10_000, 10_000)])
     node.own_session(session_of(one), unwrap(done.outcomes[0]), 10_000, 10_000, None)
 
     await server.request(f"/v1/session/renew/{one}", method="PUT")
 
-    session, held = node.catalog.sessions.find(session_of(one)), node.sessions.find(session_of(one))
+    session, lease = (
+        node.catalog.sessions.find(session_of(one)),
+        node.sessions.find(session_of(one)),
+    )
     assert session is not None
-    assert held is not None
-    assert session.ttl_ms == held.ttl_ns // 1_000_000 == 20_000
+    assert lease is not None
+    assert session.ttl_ms == lease.ttl_ns // 1_000_000 == 20_000
     assert await info(server, one)
 
 
-async def test_a_session_that_is_about_to_end_is_saved_by_a_renewal_or_is_gone(
-    server: Mounted,
+async def test_renewal_saves_an_expiring_session(
+    server: LocalServer,
 ) -> None:
     one = await create(server, TTL="10s")
-    held = server.server.node.sessions.find(session_of(one))
-    assert held is not None
-    held.is_expiring = True  # its Expire was proposed and has not come back
+    lease = server.node.sessions.find(session_of(one))
+    assert lease is not None
+    lease.is_expiring = True  # Its Expire command is proposed but not applied yet.
 
     await server.request(f"/v1/session/renew/{one}", method="PUT")
 
-    renewed = server.server.node.sessions.find(session_of(one))
+    renewed = server.node.sessions.find(session_of(one))
     assert renewed is not None
-    assert renewed.attachment > held.attachment
+    assert renewed.attachment > lease.attachment
     assert not renewed.is_expiring
     assert await info(server, one)
 
 
-async def test_the_list_wakes_for_sessions_and_not_for_keys(server: Mounted) -> None:
+async def test_session_list_wakes_for_sessions_but_not_keys(server: LocalServer) -> None:
     await create(server)
     response = await server.request("/v1/session/list")
     index = int(response.headers["x-consul-index"])
@@ -243,6 +245,6 @@ async def test_the_list_wakes_for_sessions_and_not_for_keys(server: Mounted) -> 
     unchanged = await server.request(f"/v1/session/list?index={index}&wait=20ms")
     assert int(unchanged.headers["x-consul-index"]) == index
     session = await create(server)
-    response = await server.request(f"/v1/session/list?index={index}&wait=60s")
+    response = await server.request(f"/v1/session/list?index={index}&wait=10m")
     assert session in [each["ID"] for each in response.json()]
     assert int(response.headers["x-consul-index"]) > index

@@ -1,10 +1,10 @@
 """Tests for the weights that Consul clients see for a service with a split."""
 
-from tests.unit.server.api.consul.test_blocking_queries import WEB, begin, woken
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.unit.server.api.consul.blocking import WEB, begin
 
 
-async def split(server: Mounted) -> None:
+async def split(server: LocalServer) -> None:
     """Register the versions 1, 2 and 3 through the Consul API. Version 3 has no share."""
     for name, version, weight in (("a", "1", 7), ("b", "2", 1), ("c", "2", 3), ("d", "3", 5)):
         weights = {"Passing": weight, "Warning": 2}
@@ -13,17 +13,17 @@ async def split(server: Mounted) -> None:
     await server.features.routing.set_split("web", {"1": 80, "2": 20})
 
 
-async def register(server: Mounted, service: dict[str, object]) -> None:
+async def register(server: LocalServer, service: dict[str, object]) -> None:
     body = {"Node": "n", "Address": "127.0.0.1", "Service": service}
     await server.request("/v1/catalog/register", method="PUT", json=body)
 
 
-async def weights(server: Mounted, query: str = "", kind: str = "Passing") -> dict[str, int]:
+async def weights(server: LocalServer, query: str = "", kind: str = "Passing") -> dict[str, int]:
     entries = (await server.request(WEB + query)).json()
     return {each["Service"]["ID"]: each["Service"]["Weights"][kind] for each in entries}
 
 
-async def test_only_passing_omits_a_version_without_a_share(server: Mounted) -> None:
+async def test_only_passing_omits_a_version_without_a_share(server: LocalServer) -> None:
     await split(server)
     catalog = (await server.request("/v1/catalog/service/web?passing")).json()
 
@@ -34,33 +34,33 @@ async def test_only_passing_omits_a_version_without_a_share(server: Mounted) -> 
     assert (await server.request("/v1/health/state/critical")).json() == []
 
 
-async def test_split_applies_to_the_entries_that_a_query_selects(server: Mounted) -> None:
+async def test_split_applies_to_the_entries_that_a_query_selects(server: LocalServer) -> None:
     await split(server)
     assert await weights(server, "?passing&tag=v3") == {"d": 5}
     assert await weights(server, '?passing&filter=Service.ID=="d"') == {"d": 5}
     assert await weights(server, "?passing&tag=v2") == {"b": 85, "c": 255}
 
 
-async def test_share_of_a_failed_version_goes_to_the_others(server: Mounted) -> None:
+async def test_share_of_a_failed_version_goes_to_the_others(server: LocalServer) -> None:
     await split(server)
     await server.registry.set_health("web", "a@n", "critical")
 
     assert await weights(server) == {"a": 0, "b": 85, "c": 255, "d": 0}
 
 
-async def test_blocking_query_returns_when_the_split_changes(server: Mounted) -> None:
+async def test_blocking_query_returns_when_the_split_changes(server: LocalServer) -> None:
     await split(server)
     task = await begin(server, f"{WEB}?passing")
     await server.features.routing.set_split("web", {"3": 100})
-    assert [each["Service"]["ID"] for each in (await woken(task)).json()] == ["d"]
+    assert [each["Service"]["ID"] for each in (await task).json()] == ["d"]
 
     task = await begin(server, WEB)
     await server.features.routing.clear("web")
-    await woken(task)
+    await task
     assert await weights(server) == {"a": 7, "b": 1, "c": 3, "d": 5}
 
 
-async def test_copying_a_listed_service_keeps_its_own_weights(server: Mounted) -> None:
+async def test_copying_a_listed_service_keeps_its_own_weights(server: LocalServer) -> None:
     await split(server)
     services = [each["Service"] for each in (await server.request(WEB)).json()]
     services[1]["Weights"]["Passing"] = 9

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost.model._limits import TREE_KEYS_MAX
 
 
@@ -14,14 +14,14 @@ def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> d
     return {"KV": {"Verb": verb, "Key": key, "Value": encoded, **fields}}
 
 
-async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
+async def transact(server: LocalServer, *steps: dict[str, Any], status: int = 200) -> Any:
     response = await server.request("/v1/txn", status, method="PUT", json=list(steps))
     assert response.headers["content-type"] == "application/json"
     return response.json()
 
 
-async def test_set_result_omits_the_value_and_get_result_includes_it(
-    server: Mounted,
+async def test_only_get_results_include_the_value(
+    server: LocalServer,
 ) -> None:
     done = await transact(server, step("set", "a", b"1", Flags=2**64 - 1), step("get", "a"))
 
@@ -39,7 +39,7 @@ async def test_set_result_omits_the_value_and_get_result_includes_it(
     assert read == {**written, "Value": base64.b64encode(b"1").decode()}
 
 
-async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Mounted) -> None:
+async def test_failed_transaction_lists_errors_and_changes_nothing(server: LocalServer) -> None:
     await transact(server, step("set", "a", b"1"))
     index = server.registry.unfiltered.revision
 
@@ -54,8 +54,8 @@ async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Moun
         step("check-session", "a", Session="s"),
         step("check-session", "none", Session="s"),
         step("delete-cas", "a", Index=index + 9),
-        step("lock", "a", b"", Session="nobody"),
-        step("unlock", "a", b"", Session="nobody"),
+        step("lock", "a", b"", Session="missing"),
+        step("unlock", "a", b"", Session="missing"),
         status=409,
     )
 
@@ -75,7 +75,7 @@ async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Moun
         },
         {"OpIndex": 7, "What": 'failed to check session, key "none" doesn\'t exist'},
         {"OpIndex": 8, "What": 'failed to delete key "a", index is stale'},
-        {"OpIndex": 9, "What": 'invalid session "nobody"'},
+        {"OpIndex": 9, "What": 'invalid session "missing"'},
         {
             "OpIndex": 10,
             "What": 'failed to unlock key "a", lock isn\'t held, or is held by another session',
@@ -84,7 +84,7 @@ async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Moun
     assert (await server.request("/v1/kv/?keys")).json() == ["a"]
 
 
-async def test_every_verb_does_what_it_says(server: Mounted) -> None:
+async def test_every_kv_verb_is_applied(server: LocalServer) -> None:
     session = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     await transact(
         server,
@@ -124,7 +124,7 @@ async def test_every_verb_does_what_it_says(server: Mounted) -> None:
     assert (await server.request("/v1/kv/?keys")).json() == ["c", "fresh", "lock", "t/1", "t/2"]
 
 
-async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(server: Mounted) -> None:
+async def test_read_only_transaction_writes_nothing(server: LocalServer) -> None:
     await transact(server, step("set", "a", b"1"))
     revision = server.registry.unfiltered.revision
 
@@ -137,17 +137,17 @@ async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(serve
     assert failed["Errors"] == [{"OpIndex": 0, "What": 'key "none" doesn\'t exist'}]
 
 
-async def test_transaction_wakes_blocking_queries(server: Mounted) -> None:
+async def test_transaction_wakes_blocking_queries(server: LocalServer) -> None:
     await transact(server, step("set", "a", b"1"))
     index = server.registry.unfiltered.revision
 
     await transact(server, step("set", "b", b"1"), step("delete", "a"))
 
-    response = await server.request(f"/v1/kv/a?index={index}&wait=60s", 404)
+    response = await server.request(f"/v1/kv/a?index={index}&wait=10m", 404)
     assert int(response.headers["x-consul-index"]) > index
 
 
-async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None:
+async def test_lock_fails_while_held_or_during_the_lock_delay(server: LocalServer) -> None:
     one = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     two = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     await transact(server, step("lock", "k", b"", Session=one))
@@ -160,7 +160,7 @@ async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None
     assert failed["Errors"][0]["What"] == 'failed to lock key "k" due to lock delay'
 
 
-async def test_invalid_transaction_is_rejected_as_a_whole(server: Mounted) -> None:
+async def test_invalid_transaction_is_rejected_as_a_whole(server: LocalServer) -> None:
     async def refused(steps: object, status: int) -> str:
         return (await server.request("/v1/txn", status, method="PUT", json=steps)).text
 
@@ -169,7 +169,7 @@ async def test_invalid_transaction_is_rejected_as_a_whole(server: Mounted) -> No
     assert "too large" in await refused([step("set", "k", bytes(512 * 1024 + 1))], 413)
     assert "decode value" in await refused([{"KV": {"Verb": "set", "Key": "k", "Value": "*"}}], 400)
     assert "Failed to parse body" in await refused({"KV": {}}, 400)
-    for wrong, what in (
+    for wrong, message in (
         (step("set", "", b""), "Must provide key"),
         (step("steal", "k"), 'unknown KV verb "steal"'),
         (step("lock", "k", b""), "missing session"),
@@ -177,11 +177,11 @@ async def test_invalid_transaction_is_rejected_as_a_whole(server: Mounted) -> No
         (step("cas", "k", b"", Index=-1), "Index and Flags must be unsigned 64-bit integers."),
     ):
         failed = await transact(server, step("set", "k", b""), wrong, status=409)
-        assert failed["Errors"] == [{"OpIndex": 1, "What": what}]
+        assert failed["Errors"] == [{"OpIndex": 1, "What": message}]
     assert (await server.request("/v1/kv/?keys")).json() == []
 
 
-async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: Mounted) -> None:
+async def test_invalid_and_failed_operations_are_reported_together(server: LocalServer) -> None:
     await transact(server, step("set", "k", b"1"))
 
     failed = await transact(
@@ -204,7 +204,9 @@ async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: M
 
 
 @pytest.mark.parametrize("verb", ["get-tree", "delete-tree"])
-async def test_prefix_operations_cover_a_limited_number_of_keys(server: Mounted, verb: str) -> None:
+async def test_prefix_operations_cover_a_limited_number_of_keys(
+    server: LocalServer, verb: str
+) -> None:
     await transact(server, *(step("set", f"a/{number}") for number in range(100)))
     steps = [step(verb, "a/")] * (TREE_KEYS_MAX // 100 + 1)
 

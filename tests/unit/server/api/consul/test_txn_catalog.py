@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 
 
 def node(verb: str, name: str, **fields: object) -> dict[str, Any]:
@@ -22,13 +22,13 @@ def key(verb: str, name: str, value: str = "") -> dict[str, Any]:
     return {"KV": {"Verb": verb, "Key": name, "Value": base64.b64encode(value.encode()).decode()}}
 
 
-async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
+async def transact(server: LocalServer, *steps: dict[str, Any], status: int = 200) -> Any:
     response = await server.request("/v1/txn", status, method="PUT", json=list(steps))
     assert response.headers["content-type"] == "application/json"
     return response.json()
 
 
-async def refused(server: Mounted, *steps: dict[str, Any]) -> list[tuple[int, str]]:
+async def refused(server: LocalServer, *steps: dict[str, Any]) -> list[tuple[int, str]]:
     response = await transact(server, *steps, status=409)
     assert response["Results"] is None
     return [(each["OpIndex"], each["What"]) for each in response["Errors"]]
@@ -43,15 +43,15 @@ WEB = (
 )
 
 
-async def everything(server: Mounted) -> dict[str, Any]:
-    """What the other endpoints show."""
+async def everything(server: LocalServer) -> dict[str, Any]:
+    """Return the catalog as the other endpoints show it."""
     return {
         path: (await server.request(path)).json()
         for path in ("/v1/catalog/nodes", "/v1/health/service/web", "/v1/health/state/any")
     }
 
 
-async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(server: Mounted) -> None:
+async def test_node_service_checks_and_key_are_one_log_entry(server: LocalServer) -> None:
     before = server.registry.unfiltered.revision
 
     done = await transact(server, *WEB)
@@ -104,8 +104,8 @@ async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(serve
     assert {each["CheckID"] for each in entry["Checks"]} == {"http", "disk", "serfHealth"}
 
 
-async def test_read_only_transaction_returns_stored_values_without_a_log_entry(
-    server: Mounted,
+async def test_read_only_transaction_returns_values_without_a_write(
+    server: LocalServer,
 ) -> None:
     written = (await transact(server, *WEB))["Results"]
     revision = server.registry.unfiltered.revision
@@ -125,7 +125,7 @@ async def test_read_only_transaction_returns_stored_values_without_a_log_entry(
     assert [list(each) for each in both["Results"]] == [["KV"], ["Node"], ["KV"]]
 
 
-async def test_one_that_fails_changes_nothing_and_names_each_that_failed(server: Mounted) -> None:
+async def test_failed_transaction_lists_errors_and_changes_nothing(server: LocalServer) -> None:
     await transact(server, *WEB)
     index, before = server.registry.unfiltered.revision, await everything(server)
     other = index + 9
@@ -166,7 +166,7 @@ async def test_one_that_fails_changes_nothing_and_names_each_that_failed(server:
     assert (await server.request("/v1/kv/?keys")).json() == ["web/deployed"]
 
 
-async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mounted) -> None:
+async def test_cas_succeeds_once_per_index(server: LocalServer) -> None:
     await transact(
         server,
         node("cas", "m1", Address="10.0.0.1", ModifyIndex=0),
@@ -186,9 +186,7 @@ async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mo
     assert done["Results"][1]["Service"]["Port"] == 81
     assert done["Results"][2]["Check"]["Status"] == "warning"
     assert [number for number, _ in await refused(server, *steps)] == [0, 1, 2]
-    index = (
-        server.registry.unfiltered.revision - 1
-    )  # of what was done: the refused one is an entry too
+    index = server.registry.unfiltered.revision - 1  # The refused transaction is an entry too.
     await transact(
         server,
         service("delete-cas", "m1", "web-1", ModifyIndex=index),
@@ -197,8 +195,8 @@ async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mo
     assert (await server.request("/v1/catalog/service/web")).json() == []
 
 
-async def test_a_node_goes_with_all_that_is_on_it_and_going_again_is_no_error(
-    server: Mounted,
+async def test_node_deletion_cascades_and_is_idempotent(
+    server: LocalServer,
 ) -> None:
     await transact(server, *WEB)
 
@@ -214,7 +212,7 @@ async def test_a_node_goes_with_all_that_is_on_it_and_going_again_is_no_error(
     assert "m1" not in {each["Node"] for each in (await server.request("/v1/catalog/nodes")).json()}
 
 
-async def test_each_operation_sees_what_those_before_it_did(server: Mounted) -> None:
+async def test_operation_sees_the_effects_of_earlier_ones(server: LocalServer) -> None:
     await transact(server, *WEB)
 
     done = await transact(
@@ -239,8 +237,8 @@ async def test_each_operation_sees_what_those_before_it_did(server: Mounted) -> 
     assert (await server.request("/v1/catalog/service/web")).json() != []
 
 
-async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
-    server: Mounted,
+async def test_transaction_updates_agent_services_and_keeps_ttls(
+    server: LocalServer,
 ) -> None:
     await server.request(
         "/v1/agent/service/register?node=m1",
@@ -266,20 +264,20 @@ async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
     await server.request("/v1/agent/check/fail/up?node=m1", method="PUT")
 
 
-async def test_transaction_wakes_blocking_health_queries(server: Mounted) -> None:
+async def test_transaction_wakes_blocking_health_queries(server: LocalServer) -> None:
     await transact(server, *WEB)
     index = server.registry.unfiltered.revision
 
     await transact(server, check("set", "m1", "disk", Status="critical"))
 
     for path in ("/v1/health/service/web", "/v1/health/node/m1", "/v1/health/state/critical"):
-        response = await server.request(f"{path}?index={index}&wait=60s")
+        response = await server.request(f"{path}?index={index}&wait=10m")
         assert int(response.headers["x-consul-index"]) > index, path
 
 
-async def test_serf_health_check_marks_a_node_down_and_up_again(server: Mounted) -> None:
+async def test_serf_health_check_marks_a_node_down_and_up_again(server: LocalServer) -> None:
     async def is_used(since: int) -> bool:
-        found = await server.request(f"/v1/health/service/web?passing&index={since}&wait=60s")
+        found = await server.request(f"/v1/health/service/web?passing&index={since}&wait=10m")
         return found.json() != []
 
     await transact(server, *WEB)
@@ -297,7 +295,7 @@ async def test_serf_health_check_marks_a_node_down_and_up_again(server: Mounted)
     assert await is_used(revision)
 
 
-async def test_a_session_ends_with_the_check_that_it_lived_by(server: Mounted) -> None:
+async def test_session_ends_when_a_transaction_fails_its_check(server: LocalServer) -> None:
     await transact(server, *WEB)
     session = (
         await server.request(
@@ -314,7 +312,7 @@ async def test_a_session_ends_with_the_check_that_it_lived_by(server: Mounted) -
     assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
 
 
-async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None:
+async def test_own_node_of_the_registry_is_addressable(server: LocalServer) -> None:
     name = server.registry.unfiltered.name
 
     done = await transact(
@@ -328,9 +326,9 @@ async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None
     assert (await server.request("/v1/agent/services")).json()["web-1"]["Port"] == 80
 
 
-async def test_invalid_operation_is_reported_with_its_index(server: Mounted) -> None:
+async def test_invalid_operation_is_reported_with_its_index(server: LocalServer) -> None:
     fine = node("set", "m1", Address="10.0.0.1")
-    for wrong, what in (
+    for wrong, message in (
         ({}, "No operation was specified"),
         (node("steal", "m1"), 'unknown Node verb "steal"'),
         (service("lock", "m1", "web"), 'unknown Service verb "lock"'),
@@ -351,12 +349,12 @@ async def test_invalid_operation_is_reported_with_its_index(server: Mounted) -> 
     ):
         ((number, reported),) = await refused(server, fine, wrong)
         assert number == 1
-        assert what in reported, reported
+        assert message in reported, reported
     assert server.registry.unfiltered.catalog.nodes.entries == {}
 
 
-async def test_weights_that_nothing_can_have_are_1_in_the_catalog(server: Mounted) -> None:
-    none = {"Passing": 0, "Warning": 0}  # what Consul's own client in Go sends for none
+async def test_zero_weights_default_to_one(server: LocalServer) -> None:
+    none = {"Passing": 0, "Warning": 0}  # Consul's Go client sends these for unset weights.
     body = {"Node": "m1", "Address": "10.0.0.1"}
     db = {"Service": "db", "Port": 1, "Weights": none}
     await server.request("/v1/catalog/register", method="PUT", json={**body, "Service": db})

@@ -5,7 +5,7 @@ import struct
 import pytest
 from dnslib import EDNS0, QTYPE, DNSRecord
 
-from tests.unit.server.api.dns.world import DnsApi, code, instance
+from tests.unit.server.api.dns.fakes import DnsApi, code, instance
 
 NAME = b"\x03web\x07service\x07waypost\x00"
 A_IN = b"\x00\x01\x00\x01"
@@ -16,7 +16,7 @@ OPT_V1 = b"\x00\x00\x29\x04\xd0\x00\x01\x00\x00\x00\x00"
 @pytest.fixture
 def api() -> DnsApi:
     api = DnsApi()
-    api.known.put(instance("web", "a"))
+    api.catalog.put(instance("web", "a"))
     return api
 
 
@@ -63,10 +63,8 @@ def replied(api: DnsApi, data: bytes) -> DNSRecord:
         (query(body=NAME + b"\x00\x01\x00\xff"), "NOERROR"),
     ],
 )
-def test_a_query_is_answered_or_refused_by_the_rules(
-    api: DnsApi, data: bytes, expected: str
-) -> None:
-    for _ in range(2):  # what is kept is no different
+def test_query_gets_the_response_code_of_the_rfcs(api: DnsApi, data: bytes, expected: str) -> None:
+    for _ in range(2):  # The second reply comes from the cache.
         reply = replied(api, data)
         assert (code(reply), reply.header.id, reply.header.qr) == (expected, 7, 1)
         assert reply.header.opcode == data[2] >> 3 & 15
@@ -74,11 +72,11 @@ def test_a_query_is_answered_or_refused_by_the_rules(
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00" * 11, query(0x8180), query(0x8000, body=b"")])
-def test_a_reply_and_what_is_too_short_are_never_answered(api: DnsApi, data: bytes) -> None:
+def test_reply_or_truncated_header_is_dropped(api: DnsApi, data: bytes) -> None:
     assert api.send(data) is None
 
 
-def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(api: DnsApi) -> None:
+def test_edns_is_echoed_and_unknown_version_gets_badvers(api: DnsApi) -> None:
     with_opt = replied(api, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT))
     without = replied(api, query())
     newer = replied(api, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT_V1))
@@ -91,7 +89,7 @@ def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(ap
     assert [record.rtype for record in transfer.ar] == [QTYPE.OPT]
 
 
-def test_options_of_edns_are_ignored(api: DnsApi) -> None:
+def test_edns_options_are_ignored(api: DnsApi) -> None:
     request = DNSRecord.question("web.service.waypost")
     request.add_ar(EDNS0(udp_len=1232, flags="do"))
     data = bytes(request.pack())
@@ -103,7 +101,7 @@ def test_options_of_edns_are_ignored(api: DnsApi) -> None:
     assert (code(reply), len(reply.rr), len(reply.ar)) == ("NOERROR", 1, 1)
 
 
-def test_it_says_that_it_is_an_authority_and_does_not_recurse(api: DnsApi) -> None:
+def test_reply_is_authoritative_without_recursion(api: DnsApi) -> None:
     header = replied(api, query(0x0110)).header
 
     assert (header.aa, header.ra, header.ad, header.cd, header.tc) == (1, 0, 0, 1, 0)

@@ -7,21 +7,14 @@ from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.dns.world import DnsApi, answer_texts, code, instance
+from tests.unit.server.api.dns.fakes import DnsApi, answer_texts, code, instance, with_instances
 from waypost._server.api.dns import replies
 from waypost._server.api.dns.replies import put_in_order
 from waypost._server.api.dns.zone import DnsRecord
 
 
-def full(count: int) -> DnsApi:
-    api = DnsApi()
-    for at in range(count):
-        api.known.put(instance("web", f"i{at:04}", f"10.0.{at >> 8}.{at & 255}", port=1000 + at))
-    return api
-
-
-def test_the_question_comes_back_in_its_own_case_from_what_is_kept_too() -> None:
-    api = full(3)
+def test_cached_reply_echoes_the_case_of_the_question() -> None:
+    api = with_instances(3)
 
     for name in ("web.service.waypost", "WeB.sErViCe.WaYpOsT", "WEB.SERVICE.WAYPOST"):
         reply = api.query(name)
@@ -29,44 +22,42 @@ def test_the_question_comes_back_in_its_own_case_from_what_is_kept_too() -> None
         assert {str(record.rname) for record in reply.rr} == {f"{name}."}
 
 
-def test_a_change_is_seen_by_the_next_query_and_by_nobody_else_s() -> None:
-    api = full(2)
-    api.known.put(instance("other", "o", "10.9.0.1"))
+def test_change_invalidates_only_the_replies_of_its_service() -> None:
+    api = with_instances(2)
+    api.catalog.put(instance("other", "o", "10.9.0.1"))
     first = [api.query(f"{name}.service.waypost") for name in ("web", "other")]
 
-    api.known.drop("web", "i0001")
+    api.catalog.drop("web", "i0001")
 
     assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.0"]
     assert answer_texts(api.query("other.service.waypost")) == answer_texts(first[1])
 
-    api.known.drop("web", "i0000")
+    api.catalog.drop("web", "i0000")
     assert code(api.query("web.service.waypost")) == "NXDOMAIN"
-    api.known.put(instance("web", "back", "10.0.0.9"))
+    api.catalog.put(instance("web", "back", "10.0.0.9"))
     assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.9"]
 
 
-def test_a_service_that_takes_a_tag_s_name_is_seen_by_the_next_query() -> None:
+def test_new_namespaced_service_invalidates_the_tag_reply() -> None:
     api = DnsApi()
-    api.known.put(instance("team", "t", "10.0.0.1", tags=("orders",)))
+    api.catalog.put(instance("team", "t", "10.0.0.1", tags=("orders",)))
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
-    api.known.put(instance("team/orders", "o", "10.0.0.2"))
+    api.catalog.put(instance("team/orders", "o", "10.0.0.2"))
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.2"]
 
-    api.known.drop("team/orders", "o")
+    api.catalog.drop("team/orders", "o")
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
 
 @given(count=st.integers(0, 120), payload=st.integers(0, 2000), kind=st.sampled_from(["A", "SRV"]))
-def test_a_datagram_is_never_longer_than_asked_and_says_when_it_is_not_all(
-    count: int, payload: int, kind: str
-) -> None:
-    api = full(count)
+def test_udp_reply_fits_the_limit_and_flags_truncation(count: int, payload: int, kind: str) -> None:
+    api = with_instances(count)
     limit = max(payload, 512)
 
     reply = api.query("web.service.waypost", kind, edns=payload)
 
-    assert len(reply.pack()) <= limit + 64 * count  # the other library compresses less
+    assert len(reply.pack()) <= limit + 64 * count  # dnslib compresses less.
     query = DNSRecord.question("web.service.waypost", kind)
     small = api.send(bytes(query.pack()))
     assert small is not None
@@ -78,8 +69,8 @@ def test_a_datagram_is_never_longer_than_asked_and_says_when_it_is_not_all(
         assert not [each for each in reply.ar if each.rtype == 1]
 
 
-def test_without_edns_512_bytes_are_the_limit_and_with_it_what_is_said_up_to_1232() -> None:
-    api = full(60)
+def test_udp_limit_is_512_or_the_edns_size_up_to_1232() -> None:
+    api = with_instances(60)
 
     sizes: dict[int, int] = {}
     for payload in (0, 512, 1232, 4096, 65_535):
@@ -98,8 +89,8 @@ def test_without_edns_512_bytes_are_the_limit_and_with_it_what_is_said_up_to_123
     assert sizes[4096] == sizes[65_535] == sizes[1232]
 
 
-def test_sixty_five_thousand_bytes_are_what_tcp_holds() -> None:
-    api = full(5_000)
+def test_tcp_reply_is_truncated_at_64_kib() -> None:
+    api = with_instances(5_000)
 
     reply = api.query("web.service.waypost", over_tcp=True)
 
@@ -110,7 +101,7 @@ def test_sixty_five_thousand_bytes_are_what_tcp_holds() -> None:
 def test_first_answer_is_chosen_in_proportion_to_weight() -> None:
     api = DnsApi()
     for name, weight in (("a", 1), ("b", 2), ("c", 5)):
-        api.known.put(instance("web", name, f"10.0.0.{weight}", weight=weight))
+        api.catalog.put(instance("web", name, f"10.0.0.{weight}", weight=weight))
     rounds = 4_000
 
     first = Counter(str(api.query("web.service.waypost").rr[0].rdata) for _ in range(rounds))
@@ -121,7 +112,7 @@ def test_first_answer_is_chosen_in_proportion_to_weight() -> None:
 
 
 @given(st.lists(st.floats(0.001, 65_535), max_size=20), st.randoms(use_true_random=False))
-def test_an_order_has_everybody_once(weights: list[float], rng: object) -> None:
+def test_weighted_order_contains_every_record_once(weights: list[float], rng: object) -> None:
     items = [DnsRecord(bytes([at]), weight=weight) for at, weight in enumerate(weights)]
 
     ordered = put_in_order(items, rng.random)  # type: ignore[attr-defined]
@@ -130,7 +121,7 @@ def test_an_order_has_everybody_once(weights: list[float], rng: object) -> None:
 
 
 def test_reply_cache_is_bounded() -> None:
-    api = full(1)
+    api = with_instances(1)
 
     for at in range(replies.CACHE_ENTRIES_MAX + 10):
         api.query(f"x{at}.service.waypost")
@@ -138,11 +129,11 @@ def test_reply_cache_is_bounded() -> None:
     assert sum(map(len, api.replies._cache)) <= replies.CACHE_ENTRIES_MAX
 
 
-def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
-    api = full(600)
+def test_large_service_also_orders_answers_by_weight() -> None:
+    api = with_instances(600)
     for at in range(600, 1_200):
         host = f"10.1.{at >> 8}.{at & 255}"
-        api.known.put(instance("web", f"heavy{at}", host, weight=3))
+        api.catalog.put(instance("web", f"heavy{at}", host, weight=3))
 
     firsts: Counter[str] = Counter()
     for _ in range(800):
@@ -154,34 +145,34 @@ def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
     assert firsts["10.1."] / 800 == pytest.approx(0.75, abs=0.1)
 
 
-def test_at_a_low_rate_two_replies_are_hardly_ever_in_the_same_order() -> None:
-    api = full(8)
+def test_consecutive_replies_differ_in_order() -> None:
+    api = with_instances(8)
 
     orders = [[str(each.rdata) for each in api.query("web.service.waypost").rr] for _ in range(16)]
 
     assert len({tuple(order) for order in orders}) > 12
 
 
-def test_a_change_among_many_is_told_a_little_later_and_among_few_at_once() -> None:
+def test_only_large_services_serve_briefly_stale_replies() -> None:
     many = replies.MANY + 1
-    api = full(many)
+    api = with_instances(many)
     api.query("web.service.waypost", over_tcp=True)
 
-    api.known.drop("web", "i0000")
+    api.catalog.drop("web", "i0000")
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many
     api.now_s += many * replies.PATIENCE_S
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 1
-    api.known.drop("web", "i0001")  # as many as are few
+    api.catalog.drop("web", "i0001")  # The service now counts as small.
     api.now_s += many * replies.PATIENCE_S
     api.query("web.service.waypost", over_tcp=True)
 
-    api.known.drop("web", "i0002")
+    api.catalog.drop("web", "i0002")
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 3
 
 
-def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> None:
-    api = full(100)
-    for payload in (0x0241, 0x0261, 0x0241, 0x0261):  # "A" and "a", as case goes
+def test_cache_key_does_not_fold_the_case_of_the_edns_size() -> None:
+    api = with_instances(100)
+    for payload in (0x0241, 0x0261, 0x0241, 0x0261):  # The low bytes are "A" and "a".
         data = bytes(DNSRecord.question("web.service.waypost").pack())
         data = data[:11] + b"\x01" + data[12:] + b"\x00\x00\x29" + payload.to_bytes(2, "big")
         reply = api.send(data + b"\x00" * 6)
@@ -190,12 +181,12 @@ def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> No
 
 
 def test_replaced_cache_entry_is_counted_once() -> None:
-    api = full(20)
+    api = with_instances(20)
     api.query("web.service.waypost")
     size = api.replies._cache_bytes
 
     for version in range(50):
-        api.known.put(instance("web", "i0000", "10.0.0.0", version=str(version)))
+        api.catalog.put(instance("web", "i0000", "10.0.0.0", version=str(version)))
         api.query("web.service.waypost")
 
     assert api.replies._cache_bytes == size

@@ -13,8 +13,10 @@ from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.dns.serving import frame, read_reply, serving
-from tests.unit.server.api.dns.world import answer_texts, code
+from tests.support.dns_client import frame, read_reply, running_dns
+from tests.support.nodes import running_server
+from tests.support.ports import free_port
+from tests.unit.server.api.dns.fakes import answer_texts, code
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.dns import connection
 from waypost._server.api.dns.connection import DnsConnection
@@ -24,60 +26,56 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.http_server.hosts import main_address_of_this_machine
-from waypost._server.app import Server
 from waypost._server.catalog.state import Catalog
-from waypost._server.config import ServerConfig
 from waypost._server.registry.node import Node
 
 
-async def test_it_is_there_only_where_it_was_asked_for() -> None:
+async def test_dns_port_is_closed_unless_enabled() -> None:
     for options in ({"dns_port": None}, {"without": {"dns"}}):
-        server = Server(ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options}))
-        await server.start()
-        assert "dns" not in server.addresses
-        await server.stop()
+        async with running_server(**{"dns_port": 0, **options}) as server:
+            assert "dns" not in server.addresses
 
 
-async def test_both_transports_are_on_one_port_and_are_free_again_afterwards() -> None:
-    async with serving() as world:
+async def test_udp_and_tcp_share_a_port_that_stop_releases() -> None:
+    async with running_dns(dns_port=free_port()) as dns:
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             with socket.socket(socket.AF_INET, kind) as other, pytest.raises(OSError):
-                other.bind(world.address)
-    async with serving(dns_port=world.address[1]) as again:
-        assert again.address == world.address
+                other.bind(dns.address)
+    async with running_dns(dns_port=dns.address[1]) as again:
+        assert again.address == dns.address
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-async def test_a_port_that_is_taken_for_either_transport_is_an_error(kind: int) -> None:
+async def test_port_in_use_for_either_transport_raises(kind: int) -> None:
     with socket.socket(socket.AF_INET, kind) as holder:
         holder.bind(("127.0.0.1", 0))
         with pytest.raises(OSError):
-            async with serving(dns_port=holder.getsockname()[1]):
+            async with running_dns(dns_port=holder.getsockname()[1]):
                 pass
 
 
-async def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
-    async with serving(host="0.0.0.0") as world:
-        await world.register("web", "a", "10.0.0.1")
+async def test_reply_comes_from_the_queried_address() -> None:
+    async with running_dns(host="0.0.0.0") as dns:
+        await dns.register("web", "a", "10.0.0.1")
         for host in ("127.0.0.1", "127.0.0.77"):
-            # A connected socket takes nothing from any other address.
-            world.address = (host, world.address[1])
-            assert answer_texts(await world.query("web.service.waypost")) == ["10.0.0.1"]
+            # A connected UDP socket discards datagrams from other addresses.
+            dns.address = (host, dns.address[1])
+            assert answer_texts(await dns.query("web.service.waypost")) == ["10.0.0.1"]
         own = main_address_of_this_machine()
-        assert answer_texts(await world.query("ns.waypost")) == ([own] if own else [])
-    async with serving(host="::1") as world:
-        world.family = socket.AF_INET6
-        assert answer_texts(await world.query("ns.waypost", "AAAA")) == ["::1"]
-    async with serving(host="::") as world:
-        world.family = socket.AF_INET6
-        world.address = ("::1", world.address[1])
-        assert code(await world.query("web.service.waypost")) == "NXDOMAIN"
+        assert answer_texts(await dns.query("ns.waypost")) == ([own] if own else [])
+    async with running_dns(host="::1") as dns:
+        dns.family = socket.AF_INET6
+        assert answer_texts(await dns.query("ns.waypost", "AAAA")) == ["::1"]
+    async with running_dns(host="::") as dns:
+        dns.family = socket.AF_INET6
+        dns.address = ("::1", dns.address[1])
+        assert code(await dns.query("web.service.waypost")) == "NXDOMAIN"
 
 
-async def test_many_queries_on_one_connection_are_all_answered_however_they_are_cut() -> None:
-    async with serving() as world:
-        await world.register("web", "a", "10.0.0.1")
-        reader, writer = await asyncio.open_connection(*world.address)
+async def test_fragmented_pipelined_queries_are_answered_in_order() -> None:
+    async with running_dns() as dns:
+        await dns.register("web", "a", "10.0.0.1")
+        reader, writer = await asyncio.open_connection(*dns.address)
         queries = [DNSRecord.question("web.service.waypost") for _ in range(5)]
         data = b"".join(frame(bytes(query.pack())) for query in queries)
         for at in range(0, len(data), 7):
@@ -89,30 +87,30 @@ async def test_many_queries_on_one_connection_are_all_answered_however_they_are_
         writer.close()
 
 
-async def test_a_connection_that_sends_no_dns_or_nothing_is_closed(
+async def test_malformed_or_idle_connection_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connection, "IDLE_S", 0.1)
 
-    async with serving() as world:
+    async with running_dns() as dns:
         for data in (b"\x00\x01x", b"", b"\x00\x40half"):
-            reader, writer = await asyncio.open_connection(*world.address)
+            reader, writer = await asyncio.open_connection(*dns.address)
             writer.write(data)
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
             writer.close()
 
 
-async def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_over_the_limit_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
 
-    async with serving() as world:
-        await world.register("web", "a", "10.0.0.1")
-        retained = [await asyncio.open_connection(*world.address) for _ in range(2)]
+    async with running_dns() as dns:
+        await dns.register("web", "a", "10.0.0.1")
+        retained = [await asyncio.open_connection(*dns.address) for _ in range(2)]
         for reader, writer in retained:
             writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
             assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
-        reader, writer = await asyncio.open_connection(*world.address)
+        reader, writer = await asyncio.open_connection(*dns.address)
         with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
         writer.close()
@@ -124,31 +122,29 @@ async def test_one_network_cannot_take_all_connections(monkeypatch: pytest.Monke
     monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
     query = frame(bytes(DNSRecord.question("web.service.waypost").pack()))
 
-    async with serving() as world, contextlib.AsyncExitStack() as stack:
+    async with running_dns() as dns, contextlib.AsyncExitStack() as stack:
         for source in ("127.0.0.9", "127.0.0.9", "127.0.0.1"):
-            reader, writer = await asyncio.open_connection(*world.address, local_addr=(source, 0))
+            reader, writer = await asyncio.open_connection(*dns.address, local_addr=(source, 0))
             stack.callback(writer.close)
             writer.write(query)
             assert code(await read_reply(reader)) == "NXDOMAIN"
 
 
-async def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams_are_answered() -> (
-    None
-):
-    async with serving() as world:
-        world.registry.files.max = 0
-        reader, writer = await asyncio.open_connection(*world.address)
+async def test_file_limit_closes_tcp_but_udp_still_works() -> None:
+    async with running_dns() as dns:
+        dns.registry.files.max = 0
+        reader, writer = await asyncio.open_connection(*dns.address)
         assert await reader.read() == b""
         writer.close()
-        assert code(await world.query("web.service.waypost")) == "NXDOMAIN"
+        assert code(await dns.query("web.service.waypost")) == "NXDOMAIN"
 
 
-class SilentServer:
-    """A transport to a client that takes one answer at a time."""
+class FullTransport:
+    """A transport whose buffer is full after every write."""
 
     def __init__(self) -> None:
         self.written: list[bytes] = []
-        self.does_read = True
+        self.is_reading = True
 
     def get_extra_info(self, name: str) -> tuple[str, int] | None:
         return None if name == "ssl_object" else ("127.0.0.1", 1)
@@ -164,18 +160,16 @@ class SilentServer:
         self.client.pause_writing()
 
     def pause_reading(self) -> None:
-        self.does_read = False
+        self.is_reading = False
 
     def resume_reading(self) -> None:
-        self.does_read = True
+        self.is_reading = True
 
 
-async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_is_not_read() -> (
-    None
-):
+async def test_reading_pauses_while_the_client_does_not_read() -> None:
     tracker = Node("a", "1", Catalog()).connection_tracker
     client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), tracker)
-    transport: Any = SilentServer()
+    transport: Any = FullTransport()
     transport.client = client
     client.connection_made(transport)
     queries = [bytes([number]) * 12 for number in range(5)]
@@ -184,46 +178,46 @@ async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_
 
     for count in range(1, 6):
         assert transport.written == list(map(frame, queries[:count]))
-        assert not transport.does_read
+        assert not transport.is_reading
         client.resume_writing()
-    assert transport.does_read
+    assert transport.is_reading
     client.connection_lost(None)
 
 
-async def test_nodes_and_addresses_are_found_in_the_registry() -> None:
-    async with serving() as world:
-        await world.register("web", "a", "10.0.0.1", node="Rack-1")
-        await world.register("team/orders", "b", "10.0.0.1", node="Rack-1")
-        assert answer_texts(await world.query("rack-1.node.waypost")) == ["10.0.0.1"]
-        assert answer_texts(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == [
+async def test_node_and_reverse_lookups_follow_the_catalog() -> None:
+    async with running_dns() as dns:
+        await dns.register("web", "a", "10.0.0.1", node="Rack-1")
+        await dns.register("team/orders", "b", "10.0.0.1", node="Rack-1")
+        assert answer_texts(await dns.query("rack-1.node.waypost")) == ["10.0.0.1"]
+        assert answer_texts(await dns.query("1.0.0.10.in-addr.arpa", "PTR")) == [
             "orders.team.service.dc1.consul.",
             "web.service.dc1.consul.",
         ]
 
-        await world.features.checks.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
-        assert answer_texts(await world.query("rack-1.node.waypost")) == ["10.0.9.9"]
-        assert answer_texts(await world.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
+        await dns.features.checks.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
+        assert answer_texts(await dns.query("rack-1.node.waypost")) == ["10.0.9.9"]
+        assert answer_texts(await dns.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
 
-        await world.register("web", "a", "10.0.0.2", node="Rack-1")
-        await world.register("new", "n", "10.0.0.3")
-        assert answer_texts(await world.query("2.0.0.10.in-addr.arpa", "PTR")) == [
+        await dns.register("web", "a", "10.0.0.2", node="Rack-1")
+        await dns.register("new", "n", "10.0.0.3")
+        assert answer_texts(await dns.query("2.0.0.10.in-addr.arpa", "PTR")) == [
             "web.service.dc1.consul."
         ]
-        assert answer_texts(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await dns.query("3.0.0.10.in-addr.arpa", "PTR")) == [
             "new.service.dc1.consul."
         ]
-        await world.registry.set_health("team/orders", "b", "critical")
-        assert code(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
-        await world.registry.deregister("new", "n")
-        assert code(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
+        await dns.registry.set_health("team/orders", "b", "critical")
+        assert code(await dns.query("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
+        await dns.registry.deregister("new", "n")
+        assert code(await dns.query("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
 
 
 class Upstream(asyncio.DatagramProtocol):
-    """Somebody else's DNS server; it may lie."""
+    """An upstream DNS server. With ``wrong_id``, its replies do not match the queries."""
 
-    def __init__(self, zone: dict[str, str], *, lies: bool = False) -> None:
+    def __init__(self, zone: dict[str, str], *, wrong_id: bool = False) -> None:
         self._zone = zone
-        self._lies = lies
+        self._wrong_id = wrong_id
         self.requests: list[str] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -236,16 +230,16 @@ class Upstream(asyncio.DatagramProtocol):
         zone = self._zone.get(str(query.q.qname), f"{query.q.qname} 60 A 192.0.2.1")
         reply.add_answer(*RR.fromZone(zone))
         packed = bytes(reply.pack())
-        if self._lies:
+        if self._wrong_id:
             packed = bytes([packed[0] ^ 1]) + packed[1:]
         self._transport.sendto(packed, addr)
 
 
 @asynccontextmanager
 async def upstream(
-    zone: dict[str, str] | None = None, *, lies: bool = False
+    zone: dict[str, str] | None = None, *, wrong_id: bool = False
 ) -> AsyncIterator[tuple[Upstream, tuple[str, int]]]:
-    server = Upstream(zone or {}, lies=lies)
+    server = Upstream(zone or {}, wrong_id=wrong_id)
     async with listening(server) as address:
         yield server, address
 
@@ -261,41 +255,41 @@ async def listening(server: Upstream, port: int = 0) -> AsyncIterator[tuple[str,
         transport.close()
 
 
-async def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never() -> None:
+async def test_only_foreign_names_are_forwarded() -> None:
     async with (
         upstream() as (other, address),
-        serving(dns=DnsSettings(forward=(address,))) as world,
+        running_dns(dns=DnsSettings(forward=(address,))) as dns,
     ):
-        reply = await world.query("example.org")
+        reply = await dns.query("example.org")
         assert (answer_texts(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
-        assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"
+        assert code(await dns.query("missing.service.waypost")) == "NXDOMAIN"
         assert other.requests == ["example.org."]
-        forwarded = {each.name: each.samples for each in world.registry.metrics.collect()}
+        forwarded = {each.name: each.samples for each in dns.registry.metrics.collect()}
         assert forwarded["waypost_dns_forwarded_total"] == [({}, 1)]
 
         plain = DNSRecord.question("example.org")
         plain.header.rd = 0
-        assert code(DNSRecord.parse(await world.send(bytes(plain.pack())))) == "REFUSED"
+        assert code(DNSRecord.parse(await dns.send(bytes(plain.pack())))) == "REFUSED"
 
 
-async def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_asked(
+async def test_mismatched_upstream_reply_falls_back_to_next_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("waypost._server.api.dns.forwarder.WAIT_S", 0.2)
 
     async with (
-        upstream(lies=True) as (liar, first),
+        upstream(wrong_id=True) as (mismatching, first),
         upstream() as (_, second),
-        serving(dns=DnsSettings(forward=(first, second))) as world,
-        serving(dns=DnsSettings(forward=(first,))) as other,
+        running_dns(dns=DnsSettings(forward=(first, second))) as dns,
+        running_dns(dns=DnsSettings(forward=(first,))) as other,
     ):
-        assert answer_texts(await world.query("example.org")) == ["192.0.2.1"]
+        assert answer_texts(await dns.query("example.org")) == ["192.0.2.1"]
         assert code(await other.query("example.org")) == "SERVFAIL"
-        assert len(liar.requests) == 2
+        assert len(mismatching.requests) == 2
 
 
 class Failing(Upstream):
-    """It answers, and knows nothing."""
+    """An upstream server that responds with an error code or a referral."""
 
     def __init__(self, code: str) -> None:
         super().__init__({})
@@ -304,26 +298,26 @@ class Failing(Upstream):
     def datagram_received(self, data: bytes, addr: Any) -> None:
         query = DNSRecord.parse(data)
         self.requests.append(str(query.q.qname))
-        knows = self._code != "referral"
-        reply = query.reply(ra=knows, aa=knows)
+        is_final = self._code != "referral"
+        reply = query.reply(ra=is_final, aa=is_final)
         reply.header.rcode = 0 if self._code == "referral" else getattr(RCODE, self._code)
         self._transport.sendto(bytes(reply.pack()), addr)
 
 
 @pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "NOTIMP", "FORMERR", "referral"])
-async def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> None:
+async def test_upstream_failure_falls_back_to_next_server(failure: str) -> None:
     failing = Failing(failure)
     async with (
         listening(failing) as first,
         upstream() as (_, second),
-        serving(dns=DnsSettings(forward=(first, second))) as world,
-        serving(dns=DnsSettings(forward=(first,))) as other,
+        running_dns(dns=DnsSettings(forward=(first, second))) as dns,
+        running_dns(dns=DnsSettings(forward=(first,))) as other,
     ):
-        await world.register("ext", "a", "www.example.org")
+        await dns.register("ext", "a", "www.example.org")
         await other.register("ext", "a", "www.example.org")
 
-        assert answer_texts(await world.query("example.org")) == ["192.0.2.1"]
-        assert answer_texts(await world.query("ext.service.waypost")) == [
+        assert answer_texts(await dns.query("example.org")) == ["192.0.2.1"]
+        assert answer_texts(await dns.query("ext.service.waypost")) == [
             "192.0.2.1",
             "www.example.org.",
         ]
@@ -332,18 +326,18 @@ async def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> Non
         assert len(failing.requests) == 4
 
 
-async def test_that_a_name_does_not_exist_is_an_answer() -> None:
+async def test_upstream_nxdomain_is_final() -> None:
     async with (
         listening(Failing("NXDOMAIN")) as first,
         upstream() as (other, second),
-        serving(dns=DnsSettings(forward=(first, second))) as world,
+        running_dns(dns=DnsSettings(forward=(first, second))) as dns,
     ):
-        assert code(await world.query("example.org")) == "NXDOMAIN"
+        assert code(await dns.query("example.org")) == "NXDOMAIN"
         assert other.requests == []
 
 
-class Cutting(Upstream):
-    """It has 100 addresses for every name, and tells none of them by UDP."""
+class Truncating(Upstream):
+    """An upstream server with 100 addresses for every name, which it only sends over TCP."""
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         reply = DNSRecord.parse(data).reply()
@@ -359,70 +353,68 @@ class Cutting(Upstream):
         writer.close()
 
 
-@pytest.mark.parametrize("speaks_tcp", [True, False])
-async def test_addresses_that_another_server_cuts_are_fetched_or_told_as_cut(
-    speaks_tcp: bool,
+@pytest.mark.parametrize("has_tcp", [True, False])
+async def test_truncated_upstream_reply_is_fetched_over_tcp(
+    has_tcp: bool,
 ) -> None:
-    cutting = Cutting({})
-    server = await asyncio.start_server(cutting.by_tcp, "127.0.0.1", 0)
+    truncating = Truncating({})
+    server = await asyncio.start_server(truncating.by_tcp, "127.0.0.1", free_port())
     host, port = server.sockets[0].getsockname()
     async with (
         server,
-        listening(cutting, port),
-        serving(dns=DnsSettings(forward=((host, port),))) as world,
+        listening(truncating, port),
+        running_dns(dns=DnsSettings(forward=((host, port),))) as dns,
     ):
-        if not speaks_tcp:
+        if not has_tcp:
             server.close()
-        await world.register("ext", "a", "www.example.org")
+        await dns.register("ext", "a", "www.example.org")
 
-        reply = await world.query("ext.service.waypost")
+        reply = await dns.query("ext.service.waypost")
         assert reply.header.tc == 1, "100 addresses do not fit into a datagram"
-        reader, writer = await asyncio.open_connection(*world.address)
+        reader, writer = await asyncio.open_connection(*dns.address)
         writer.write(frame(bytes(DNSRecord.question("ext.service.waypost").pack())))
         answer = await read_reply(reader)
         writer.close()
-        if speaks_tcp:
+        if has_tcp:
             assert (len(answer.rr), answer.header.tc) == (101, 0)
         else:
             assert code(answer) == "SERVFAIL"
 
 
-async def test_an_answer_of_another_server_that_is_too_long_for_a_datagram_is_fetched_by_tcp() -> (
-    None
-):
+async def test_oversized_forwarded_reply_is_truncated() -> None:
     long = "\n".join(f"www.example.org 60 A 192.0.2.{n}" for n in range(100))
     async with (
         upstream({"www.example.org.": long}) as (_, address),
-        serving(dns=DnsSettings(forward=(address,))) as world,
+        running_dns(dns=DnsSettings(forward=(address,))) as dns,
     ):
-        reply = await world.query("www.example.org")
+        reply = await dns.query("www.example.org")
 
         assert (reply.header.tc, reply.rr) == (1, [])
 
 
-async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> None:
+async def test_cname_is_resolved_only_with_an_upstream() -> None:
     zone = {
         "www.example.org.": "www.example.org 60 CNAME edge.example.org\n"
         "edge.example.org 30 A 192.0.2.7\nedge.example.org 30 A 192.0.2.8"
     }
     async with (
         upstream(zone) as (other, address),
-        serving(dns=DnsSettings(forward=(address,))) as world,
-        serving() as alone,
+        running_dns(dns=DnsSettings(forward=(address,))) as dns,
+        running_dns() as alone,
     ):
-        for each in (world, alone):
+        for each in (dns, alone):
             await each.register("ext", "a", "www.example.org")
             await each.register("own", "a", "ext.service.waypost")
         chain = ["192.0.2.7", "192.0.2.8", "edge.example.org.", "www.example.org."]
 
-        reply = await world.query("ext.service.waypost")
+        reply = await dns.query("ext.service.waypost")
         assert next(str(each.rdata) for each in reply.rr) == "www.example.org."
         assert (answer_texts(reply), code(reply)) == (chain, "NOERROR")
         assert {str(each.rname) for each in reply.rr[1:]} == {
             "www.example.org.",
             "edge.example.org.",
         }
-        reader, writer = await asyncio.open_connection(*world.address)
+        reader, writer = await asyncio.open_connection(*dns.address)
         writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
         assert answer_texts(await read_reply(reader)) == ["ext.service.waypost."]
         writer.close()
@@ -441,7 +433,7 @@ def test_arbitrary_upstream_reply_is_parsed_or_skipped(tail: bytes, count: int) 
         assert len(record) <= 2 * 256 + 10
 
 
-def test_an_address_of_the_wrong_length_is_not_passed_on() -> None:
+def test_upstream_address_of_wrong_length_is_dropped() -> None:
     question = write_question(b"\x01x\x00", 1)
     records = b"".join(
         b"\xc0\x0c" + struct.pack("!HHIH", kind, 1, 60, length) + b"\x01" * length
@@ -453,7 +445,7 @@ def test_an_address_of_the_wrong_length_is_not_passed_on() -> None:
     assert [len(record) - 13 for record in found] == [4, 16]
 
 
-def test_a_pointer_that_leads_forward_or_to_itself_is_no_name() -> None:
+def test_forward_or_looping_compression_pointer_is_rejected() -> None:
     question = write_question(b"\x01x\x00", 1)
     for pointer in (len(question), len(question) + 16):
         record = struct.pack("!H", 0xC000 | pointer) + struct.pack("!HHIH", 1, 1, 0, 4) + b"\1" * 4
@@ -462,28 +454,28 @@ def test_a_pointer_that_leads_forward_or_to_itself_is_no_name() -> None:
         assert read_records(reply, len(question)) == []
 
 
-async def test_nothing_but_the_configured_servers_is_ever_asked() -> None:
-    async with serving() as world:
-        reply = await world.query("example.org")
+async def test_foreign_name_is_refused_without_an_upstream() -> None:
+    async with running_dns() as dns:
+        reply = await dns.query("example.org")
         assert (code(reply), reply.header.ra) == ("REFUSED", 0)
 
 
-async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_address() -> None:
-    async with serving() as world:
-        name = world.registry.unfiltered.name
-        port = world.native_address.rpartition(":")[2]
-        await world.register("box", "b", "172.17.0.2", node=name)
+async def test_registry_resolves_its_own_service_and_node() -> None:
+    async with running_dns() as dns:
+        name = dns.registry.unfiltered.name
+        port = dns.native_address.rpartition(":")[2]
+        await dns.register("box", "b", "172.17.0.2", node=name)
 
-        assert answer_texts(await world.query("consul.service.consul")) == ["127.0.0.1"]
-        (place,) = answer_texts(await world.query("consul.service.dc1.consul", "SRV"))
-        assert place.split()[2] == port
-        assert answer_texts(await world.query(f"{name}.node.consul")) == ["127.0.0.1"]
-        assert answer_texts(await world.query("1.0.0.127.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await dns.query("consul.service.consul")) == ["127.0.0.1"]
+        (target,) = answer_texts(await dns.query("consul.service.dc1.consul", "SRV"))
+        assert target.split()[2] == port
+        assert answer_texts(await dns.query(f"{name}.node.consul")) == ["127.0.0.1"]
+        assert answer_texts(await dns.query("1.0.0.127.in-addr.arpa", "PTR")) == [
             f"{name}.node.dc1.consul."
         ]
 
 
-def test_failing_query_does_not_drop_the_other_replies_of_its_batch() -> None:
+def test_failing_query_does_not_drop_its_batch() -> None:
     def reply(data: bytes) -> bytes:
         if data == b"bad":
             raise ValueError("no reply")

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.server.api.dns.world import DnsApi, instance
+from tests.unit.server.api.dns.fakes import DnsApi, instance
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import zone
 from waypost._server.catalog.rows import unpack
@@ -13,22 +13,22 @@ from waypost._server.catalog.rows import unpack
 NAME = "web.service.waypost"
 
 
-def serving(shares: dict[str, float], *counts: int) -> DnsApi:
+def with_split(shares: dict[str, float], *counts: int) -> DnsApi:
     """Serve ``counts[n]`` instances of version n + 1, at 10.VERSION.x.y and the port VERSION."""
     api = DnsApi()
-    api.known.rules["web"] = RoutingRule(shares)
+    api.catalog.rules["web"] = RoutingRule(shares)
     for version, count in enumerate(counts, 1):
         for n in range(count):
             host, tags = f"10.{version}.{n >> 8}.{n & 255}", (f"v{version}",)
-            api.known.put(
+            api.catalog.put(
                 instance("web", host, host, port=version, version=str(version), tags=tags)
             )
     return api
 
 
 @pytest.mark.parametrize("counts", [(1, 50, 1), (50, 50, 1), (50, 1, 1), (2_500, 1, 2_500)])
-def test_srv_weights_give_the_split_also_in_steps_of_256(counts: tuple[int, ...]) -> None:
-    reply = serving({"1": 99, "2": 1}, *counts).query(NAME, "SRV", over_tcp=True)
+def test_srv_weights_follow_the_split_in_steps_of_256(counts: tuple[int, ...]) -> None:
+    reply = with_split({"1": 99, "2": 1}, *counts).query(NAME, "SRV", over_tcp=True)
 
     sums = Counter[int]()
     for record in reply.rr:
@@ -39,8 +39,8 @@ def test_srv_weights_give_the_split_also_in_steps_of_256(counts: tuple[int, ...]
     assert 100 * sums[2] / sums.total() == pytest.approx(1, abs=0.25)
 
 
-def test_addresses_omit_versions_without_a_share_and_come_first_by_share() -> None:
-    api = serving({"1": 80, "2": 20}, 1, 3, 2)
+def test_addresses_follow_the_shares_of_the_split() -> None:
+    api = with_split({"1": 80, "2": 20}, 1, 3, 2)
 
     firsts = Counter[str]()
     for _ in range(300):
@@ -53,31 +53,31 @@ def test_addresses_omit_versions_without_a_share_and_come_first_by_share() -> No
 
 
 @pytest.mark.parametrize("kind", ["A", "SRV"])
-def test_split_is_ignored_if_no_matching_instance_has_a_share(kind: str) -> None:
-    api = serving({"1": 100}, 1, 2)
+def test_split_is_ignored_if_no_match_has_a_share(kind: str) -> None:
+    api = with_split({"1": 100}, 1, 2)
     assert len(api.query(NAME, kind).rr) == 1
     assert len(api.query(f"v2.{NAME}", kind).rr) == 2
 
-    api.known.put(instance("web", "10.1.0.0", version="1"), "critical")
+    api.catalog.put(instance("web", "10.1.0.0", version="1"), "critical")
 
     assert len(api.query(NAME, kind).rr) == 2
 
 
-def test_large_service_decodes_only_the_records_of_its_answer(
+def test_large_service_decodes_only_the_answered_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(zone, "SPLIT_RECORDS_MAX", 10)
     monkeypatch.setattr(zone, "unpack", decode := Mock(wraps=unpack))
 
-    reply = serving({"1": 80, "2": 20}, 100, 1, 100).query(NAME, "SRV", over_tcp=True)
+    reply = with_split({"1": 80, "2": 20}, 100, 1, 100).query(NAME, "SRV", over_tcp=True)
 
     assert Counter(record.rdata.port for record in reply.rr) == {1: 8, 2: 1}
     assert decode.call_count <= 20
 
 
-def test_small_share_fills_the_answer_if_the_large_one_is_unusable() -> None:
-    api = serving({"1": 99, "2": 1}, 1, 30)
+def test_small_share_fills_answer_if_large_one_is_unusable() -> None:
+    api = with_split({"1": 99, "2": 1}, 1, 30)
 
-    api.known.put(instance("web", "10.1.0.0", version="1"), suspect=True)
+    api.catalog.put(instance("web", "10.1.0.0", version="1"), suspect=True)
 
     assert [record.rdata.port for record in api.query(NAME, "SRV", over_tcp=True).rr] == [2] * 30

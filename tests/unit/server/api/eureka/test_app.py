@@ -1,3 +1,5 @@
+"""Tests for the endpoints of the Eureka API."""
+
 import asyncio
 import gzip
 import json
@@ -7,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.direct import DirectClient
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
+from tests.unit.server.api.direct import DirectClient, count_iterations, mounted_api
 from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
 from waypost._protocol.health_checks import Check
-from waypost._server.api.eureka.app import EurekaApi
 from waypost.model import Instance
 
 JSON = {"accept": "application/json"}
@@ -41,44 +43,44 @@ def posted(**changes: Any) -> bytes:
     return json.dumps({"instance": {**INSTANCE, **changes}}).encode()
 
 
-async def register(server: Mounted, **changes: Any) -> None:
+async def register(server: LocalServer, **changes: Any) -> None:
     await server.request("/eureka/apps/ORDERS", 204, method="POST", content=posted(**changes))
 
 
-async def shown(server: Mounted, path: str = "apps/ORDERS/10.0.0.1:orders:8080") -> Any:
+async def shown(server: LocalServer, path: str = "apps/ORDERS/10.0.0.1:orders:8080") -> Any:
     return (await server.request(f"/eureka/{path}", headers=JSON)).json()["instance"]
 
 
-async def status(server: Mounted) -> tuple[str, str]:
-    found = await shown(server)
-    return found["status"], found["overriddenstatus"]
+async def status(server: LocalServer) -> tuple[str, str]:
+    result = await shown(server)
+    return result["status"], result["overriddenstatus"]
 
 
-async def applications(server: Mounted, path: str = "apps") -> Any:
+async def applications(server: LocalServer, path: str = "apps") -> Any:
     return (await server.request(f"/eureka/{path}", headers=JSON)).json()["applications"]
 
 
-ONE = "/eureka/apps/ORDERS/10.0.0.1:orders:8080"
+INSTANCE_PATH = "/eureka/apps/ORDERS/10.0.0.1:orders:8080"
 
 
-async def test_a_registration_is_answered_with_204_and_no_body(server: Mounted) -> None:
+async def test_registration_gets_204_without_a_body(server: LocalServer) -> None:
     response = await server.request("/eureka/apps/ORDERS", 204, method="POST", content=posted())
 
     assert response.content == b""
 
 
-async def test_registered_instance_is_returned_unchanged(server: Mounted) -> None:
+async def test_registered_instance_is_returned_unchanged(server: LocalServer) -> None:
     await register(server)
 
-    found = await shown(server)
-    lease = found.pop("leaseInfo")
-    assert {key: found[key] for key in INSTANCE if key != "leaseInfo"} == {
+    result = await shown(server)
+    lease = result.pop("leaseInfo")
+    assert {key: result[key] for key in INSTANCE if key != "leaseInfo"} == {
         key: value for key, value in INSTANCE.items() if key != "leaseInfo"
     }
     assert (lease["renewalIntervalInSecs"], lease["durationInSecs"]) == (5, 20)
 
 
-async def test_a_registration_is_an_instance_at_every_other_api(server: Mounted) -> None:
+async def test_registration_is_visible_in_the_rest_api(server: LocalServer) -> None:
     await register(server)
 
     (instance,) = (await server.request("/api/v1/services/orders")).json()["instances"]
@@ -89,7 +91,7 @@ async def test_a_registration_is_an_instance_at_every_other_api(server: Mounted)
     assert instance["meta"]["eureka.hostName"] == "orders.example"
 
 
-async def test_an_instance_of_another_api_looks_like_one_of_eureka(server: Mounted) -> None:
+async def test_instance_of_another_api_has_eureka_fields(server: LocalServer) -> None:
     await server.register(
         "team-a/billing",
         "b-1",
@@ -102,18 +104,18 @@ async def test_an_instance_of_another_api_looks_like_one_of_eureka(server: Mount
         ports={"secure": 8443, "metrics": 9100},
     )
 
-    found = await shown(server, "apps/BILLING.TEAM-A/b-1")
-    assert found["app"] == "BILLING.TEAM-A"
-    assert (found["instanceId"], found["hostName"], found["ipAddr"]) == (
+    result = await shown(server, "apps/BILLING.TEAM-A/b-1")
+    assert result["app"] == "BILLING.TEAM-A"
+    assert (result["instanceId"], result["hostName"], result["ipAddr"]) == (
         "b-1",
         "10.0.0.1",
         "10.0.0.1",
     )
-    assert found["port"] == {"$": 8000, "@enabled": "true"}
-    assert found["securePort"] == {"$": 8443, "@enabled": "true"}
-    assert found["vipAddress"] == "billing.team-a"
-    assert found["homePageUrl"] == "http://10.0.0.1:8000/"
-    assert found["metadata"] == {
+    assert result["port"] == {"$": 8000, "@enabled": "true"}
+    assert result["securePort"] == {"$": 8443, "@enabled": "true"}
+    assert result["vipAddress"] == "billing.team-a"
+    assert result["homePageUrl"] == "http://10.0.0.1:8000/"
+    assert result["metadata"] == {
         "k": "v",
         "port.secure": "8443",
         "port.metrics": "9100",
@@ -123,11 +125,11 @@ async def test_an_instance_of_another_api_looks_like_one_of_eureka(server: Mount
         "node": "rack-1",
         "weight": "3",
     }
-    assert found["dataCenterInfo"]["name"] == "MyOwn"
-    assert found["leaseInfo"]["durationInSecs"] == 90
+    assert result["dataCenterInfo"]["name"] == "MyOwn"
+    assert result["leaseInfo"]["durationInSecs"] == 90
 
 
-async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(server: Mounted) -> None:
+async def test_xml_is_the_default_format(server: LocalServer) -> None:
     await register(server, metadata={"a_b": "1", "management.port": "8081"})
 
     for headers in ({}, {"accept": "*/*"}, {"accept": "application/xml"}):
@@ -147,33 +149,33 @@ async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(server: Mounte
         assert instance.findtext("metadata/management.port") == "8081"
 
 
-async def test_an_empty_registry_is_an_empty_list_in_both_forms(server: Mounted) -> None:
-    found = await applications(server)
-    assert found["application"] == []
-    assert found["apps__hashcode"] == ""
+async def test_empty_registry_is_an_empty_list_in_both_formats(server: LocalServer) -> None:
+    result = await applications(server)
+    assert result["application"] == []
+    assert result["apps__hashcode"] == ""
     root = ElementTree.fromstring((await server.request("/eureka/v2/apps/")).text)
     assert root.findall("application") == []
 
 
-async def test_xml_registers_as_json_does(server: Mounted) -> None:
+async def test_xml_registration_equals_json_registration(server: LocalServer) -> None:
     await register(server)
-    as_xml = (await server.request(ONE)).text
-    await server.request(ONE, method="DELETE")
+    as_xml = (await server.request(INSTANCE_PATH)).text
+    await server.request(INSTANCE_PATH, method="DELETE")
 
     await server.request("/eureka/apps/ORDERS", 204, method="POST", content=as_xml)
 
-    assert ElementTree.fromstring((await server.request(ONE)).text).findtext("hostName") == (
-        "orders.example"
-    )
-    found = await shown(server)
-    assert found["metadata"] == INSTANCE["metadata"]
-    assert found["lastDirtyTimestamp"] == INSTANCE["lastDirtyTimestamp"]
+    assert ElementTree.fromstring((await server.request(INSTANCE_PATH)).text).findtext(
+        "hostName"
+    ) == ("orders.example")
+    result = await shown(server)
+    assert result["metadata"] == INSTANCE["metadata"]
+    assert result["lastDirtyTimestamp"] == INSTANCE["lastDirtyTimestamp"]
 
 
 @pytest.mark.parametrize("root", ["/eureka", "/eureka/v2"])
 @pytest.mark.parametrize("end", ["", "/"])
-async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end(
-    server: Mounted, root: str, end: str
+async def test_paths_accept_both_roots_and_a_trailing_slash(
+    server: LocalServer, root: str, end: str
 ) -> None:
     await register(server)
     for path in (
@@ -189,7 +191,7 @@ async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end
         assert "orders.example" in response.text
 
 
-async def test_unknown_resource_gets_404_with_a_message(server: Mounted) -> None:
+async def test_unknown_resource_gets_404_with_a_message(server: LocalServer) -> None:
     await register(server)
     for method, path in (
         ("GET", "apps/BILLING"),
@@ -206,30 +208,34 @@ async def test_unknown_resource_gets_404_with_a_message(server: Mounted) -> None
         assert response.text.strip()
 
 
-async def test_unsupported_resource_gets_501(server: Mounted) -> None:
+async def test_unsupported_resource_gets_501(server: LocalServer) -> None:
     await server.request("/eureka/peerreplication/batch/", 501, method="POST")
     await server.request("/eureka/v2/asg/orders/status?value=DISABLED", 501, method="PUT")
     await server.request("/eureka/status", 501)
 
 
-async def test_disabled_api_does_not_look_like_a_missing_application() -> None:
-    async with mounted(without={"eureka"}) as server:
+async def test_disabled_api_gets_501() -> None:
+    async with running_server(without={"eureka"}) as server:
         assert "--without eureka" in (await server.request("/eureka/apps/ORDERS", 501)).text
 
 
-async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
-    server: Mounted,
+async def test_heartbeat_with_newer_timestamp_gets_404(
+    server: LocalServer,
 ) -> None:
     await register(server)
 
-    await server.request(ONE, method="PUT")
-    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await server.request(f"{ONE}?lastDirtyTimestamp=1600000000000", method="PUT")
-    await server.request(f"{ONE}?lastDirtyTimestamp=nonsense", method="PUT")
-    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT")
+    await server.request(INSTANCE_PATH, method="PUT")
+    await server.request(
+        f"{INSTANCE_PATH}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT"
+    )
+    await server.request(f"{INSTANCE_PATH}?lastDirtyTimestamp=1600000000000", method="PUT")
+    await server.request(f"{INSTANCE_PATH}?lastDirtyTimestamp=nonsense", method="PUT")
+    await server.request(
+        f"{INSTANCE_PATH}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT"
+    )
 
 
-async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(server: Mounted) -> None:
+async def test_heartbeat_for_unknown_instance_gets_empty_404(server: LocalServer) -> None:
     await register(server)
     for path in ("apps/ORDERS/x", "apps/BILLING/x?status=UP", "apps/ORDERS/x?lastDirtyTimestamp=9"):
         response = await server.request(f"/eureka/{path}", 404, method="PUT")
@@ -237,30 +243,31 @@ async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(server: Moun
         assert response.headers["x-waypost-error"].startswith("unknown-")
 
 
-async def test_a_copy_that_was_superseded_natively_neither_takes_its_id_back_nor_removes_it(
-    server: Mounted,
+async def test_superseded_client_cannot_change_its_successor(
+    server: LocalServer,
 ) -> None:
     await register(server)
     newer = Instance("orders", "10.0.0.1:orders:8080", "10.0.0.1", 8081)
     commands = [Attach("native", "local", 60_000, 60_000), Register(newer, "native")]
     await server.registry.write(commands)
 
-    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await server.request(ONE, method="DELETE")
+    await server.request(
+        f"{INSTANCE_PATH}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT"
+    )
+    await server.request(INSTANCE_PATH, method="DELETE")
 
     assert server.registry.unfiltered.record("orders", newer.id).instance.port == 8081
 
 
-async def test_without_heartbeats_an_instance_goes(server: Mounted) -> None:
+async def test_instance_expires_without_heartbeats(server: LocalServer) -> None:
     await register(server, leaseInfo={"durationInSecs": 1})
 
-    async with asyncio.timeout(10):
-        while (await applications(server))["application"]:
-            await asyncio.sleep(0.05)
-    await server.request(ONE, 404, method="PUT")
+    await wait_until(lambda: not server.node.catalog.service("orders"), "the lease has expired")
+    assert (await applications(server))["application"] == []
+    await server.request(INSTANCE_PATH, 404, method="PUT")
 
 
-async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
+async def test_lease_lasts_twice_its_duration(server: LocalServer) -> None:
     for duration_s in (1, 90, 604_800, 2**31 - 1):
         await register(server, leaseInfo={"durationInSecs": duration_s})
 
@@ -269,7 +276,7 @@ async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
         assert session is not None
         assert session.ttl_ms == 2_000 * duration_s
         assert (await shown(server))["leaseInfo"]["durationInSecs"] == duration_s
-        await server.request(ONE, method="PUT")
+        await server.request(INSTANCE_PATH, method="PUT")
 
 
 @pytest.mark.parametrize(
@@ -283,39 +290,39 @@ async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
         ),
     ],
 )
-async def test_an_instance_need_not_have_a_port(
-    server: Mounted, ports: dict[str, Any], port: int
+async def test_instance_may_have_no_port(
+    server: LocalServer, ports: dict[str, Any], port: int
 ) -> None:
     await register(server, **ports)
 
-    found = await shown(server)
-    assert found["port"]["$"] == 0
+    result = await shown(server)
+    assert result["port"]["$"] == 0
     (instance,) = (await server.request("/api/v1/services/orders")).json()["instances"]
     assert instance["port"] == port
 
 
-async def test_an_address_that_nobody_has_is_an_empty_list(server: Mounted) -> None:
+async def test_unknown_vip_is_an_empty_list(server: LocalServer) -> None:
     for path in ("vips/orders", "svips/orders-tls"):
         await register(server)
         assert (await applications(server, path))["apps__hashcode"] == "UP_1_"
-        await server.request(ONE, method="DELETE")
+        await server.request(INSTANCE_PATH, method="DELETE")
 
         assert (await applications(server, path))["application"] == []
         root = ElementTree.fromstring((await server.request(f"/eureka/{path}")).text)
         assert (root.tag, root.findall("application")) == ("applications", [])
 
 
-async def test_a_cancelled_instance_is_gone(server: Mounted) -> None:
+async def test_canceled_instance_is_removed(server: LocalServer) -> None:
     await register(server)
 
-    await server.request(ONE, method="DELETE")
+    await server.request(INSTANCE_PATH, method="DELETE")
 
-    await server.request(ONE, 404)
-    await server.request(ONE, 404, method="DELETE")
+    await server.request(INSTANCE_PATH, 404)
+    await server.request(INSTANCE_PATH, 404, method="DELETE")
 
 
-async def test_every_status_is_a_health_and_back(server: Mounted) -> None:
-    for given, health in (
+async def test_status_round_trips_through_health(server: LocalServer) -> None:
+    for own_status, health in (
         ("DOWN", "critical"),
         ("STARTING", "starting"),
         ("UP", "passing"),
@@ -323,33 +330,35 @@ async def test_every_status_is_a_health_and_back(server: Mounted) -> None:
         ("OUT_OF_SERVICE", "draining"),
         ("UP", "passing"),
     ):
-        await register(server, status=given)
-        assert await status(server) == (given, "UNKNOWN")
-        found = await server.request("/api/v1/services/orders?health=any")
-        assert found.json()["instances"][0]["health"] == health
+        await register(server, status=own_status)
+        assert await status(server) == (own_status, "UNKNOWN")
+        result = await server.request("/api/v1/services/orders?health=any")
+        assert result.json()["instances"][0]["health"] == health
 
 
 @pytest.mark.parametrize("override", ["OUT_OF_SERVICE", "DOWN", "STARTING"])
-async def test_an_override_outlives_heartbeats_and_registrations(
-    server: Mounted, override: str
+async def test_override_outlives_heartbeats_and_registrations(
+    server: LocalServer, override: str
 ) -> None:
     await register(server)
 
-    await server.request(f"{ONE}/status?value={override}&lastDirtyTimestamp=1", method="PUT")
+    await server.request(
+        f"{INSTANCE_PATH}/status?value={override}&lastDirtyTimestamp=1", method="PUT"
+    )
 
     assert await status(server) == (override, override)
-    await server.request(ONE, method="PUT")
+    await server.request(INSTANCE_PATH, method="PUT")
     assert await status(server) == (override, override)
     await register(server, lastDirtyTimestamp="1700000000009")
     assert await status(server) == (override, override)
     assert (await applications(server))["apps__hashcode"] == f"{override}_1_"
 
 
-async def test_an_override_to_up_brings_an_instance_back(server: Mounted) -> None:
+async def test_override_to_up_restores_an_instance(server: LocalServer) -> None:
     await register(server)
-    await server.request(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/status?value=OUT_OF_SERVICE", method="PUT")
 
-    await server.request(f"{ONE}/status?value=UP", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/status?value=UP", method="PUT")
 
     assert await status(server) == ("UP", "UP")
     await register(server, status="OUT_OF_SERVICE")
@@ -358,46 +367,46 @@ async def test_an_override_to_up_brings_an_instance_back(server: Mounted) -> Non
     assert await status(server) == ("DOWN", "UP")
 
 
-async def test_without_its_override_an_instance_is_unknown_until_it_registers(
-    server: Mounted,
+async def test_removed_override_leaves_unknown_until_registration(
+    server: LocalServer,
 ) -> None:
     await register(server)
-    await server.request(f"{ONE}/status?value=DOWN", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/status?value=DOWN", method="PUT")
 
-    await server.request(f"{ONE}/status", method="DELETE")
+    await server.request(f"{INSTANCE_PATH}/status", method="DELETE")
 
     assert await status(server) == ("UNKNOWN", "UNKNOWN")
-    await server.request(ONE, 404, method="PUT")
+    await server.request(INSTANCE_PATH, 404, method="PUT")
     await register(server)
-    await server.request(ONE, method="PUT")
+    await server.request(INSTANCE_PATH, method="PUT")
     assert await status(server) == ("UP", "UNKNOWN")
 
 
-@pytest.mark.parametrize("given", ["UP", "STARTING", "OUT_OF_SERVICE"])
+@pytest.mark.parametrize("own_status", ["UP", "STARTING", "OUT_OF_SERVICE"])
 @pytest.mark.parametrize("value", ["", "?value=DOWN"])
-async def test_to_remove_an_override_that_is_not_there_changes_nothing(
-    server: Mounted, given: str, value: str
+async def test_removing_a_missing_override_changes_nothing(
+    server: LocalServer, own_status: str, value: str
 ) -> None:
-    await register(server, status=given)
+    await register(server, status=own_status)
 
-    await server.request(f"{ONE}/status{value}", method="DELETE")
+    await server.request(f"{INSTANCE_PATH}/status{value}", method="DELETE")
 
-    assert await status(server) == (given, "UNKNOWN")
-    await server.request(ONE, method="PUT")
-    await server.request("/eureka/apps/ORDERS/nobody/status", 404, method="DELETE")
+    assert await status(server) == (own_status, "UNKNOWN")
+    await server.request(INSTANCE_PATH, method="PUT")
+    await server.request("/eureka/apps/ORDERS/missing/status", 404, method="DELETE")
 
 
-async def test_an_override_may_be_removed_for_a_status(server: Mounted) -> None:
+async def test_override_removal_can_set_a_status(server: LocalServer) -> None:
     await register(server)
-    await server.request(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/status?value=OUT_OF_SERVICE", method="PUT")
 
-    await server.request(f"{ONE}/status?value=UP", method="DELETE")
+    await server.request(f"{INSTANCE_PATH}/status?value=UP", method="DELETE")
 
     assert await status(server) == ("UP", "UNKNOWN")
-    await server.request(ONE, method="PUT")
+    await server.request(INSTANCE_PATH, method="PUT")
 
 
-async def test_a_drain_of_another_api_is_an_override_to_out_of_service(server: Mounted) -> None:
+async def test_drain_appears_as_out_of_service_override(server: LocalServer) -> None:
     await register(server)
 
     await server.registry.drain("orders", "10.0.0.1:orders:8080", 100)
@@ -407,23 +416,23 @@ async def test_a_drain_of_another_api_is_an_override_to_out_of_service(server: M
     assert await status(server) == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
 
 
-async def test_a_failing_check_neither_ends_an_override_nor_becomes_one(server: Mounted) -> None:
+async def test_failing_check_does_not_change_the_override(server: LocalServer) -> None:
     await register(server)
-    await server.request(f"{ONE}/status?value=STARTING", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/status?value=STARTING", method="PUT")
     check = PutCheck("orders", "10.0.0.1:orders:8080", "", Check("c", kind="manual"), "critical")
     await server.registry.write([check])
 
     assert await status(server) == ("DOWN", "STARTING")
     await register(server)
-    await server.request(f"{ONE}/metadata?a=b", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/metadata?a=b", method="PUT")
     await server.registry.write([DropCheck("orders", "10.0.0.1:orders:8080", "", "c")])
     assert await status(server) == ("STARTING", "STARTING")
 
 
-async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
+async def test_metadata_update_is_merged(server: LocalServer) -> None:
     await register(server)
 
-    await server.request(f"{ONE}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
+    await server.request(f"{INSTANCE_PATH}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
 
     assert (await shown(server))["metadata"] == {
         "management.port": "8081",
@@ -432,23 +441,23 @@ async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
         "eureka.x": "1",
     }
     assert (await shown(server))["vipAddress"] == "orders,shop"
-    await server.request(ONE, method="PUT")
+    await server.request(INSTANCE_PATH, method="PUT")
 
 
-async def test_catalog_override_outlives_registrations_until_removed(server: Mounted) -> None:
+async def test_catalog_override_outlives_registrations_until_removed(server: LocalServer) -> None:
     await register(server, instanceId="a")
     path = "/api/v1/services/orders/instances/a/override"
     await server.request(path, method="PUT", json={"enabled": False})
     await register(server, instanceId="a")
-    assert server.server.node.catalog.services.record(("orders", "a")).health == "draining"
+    assert server.node.catalog.services.record(("orders", "a")).health == "draining"
     await server.request(path, method="DELETE")
-    assert server.server.node.catalog.services.record(("orders", "a")).health == "passing"
+    assert server.node.catalog.services.record(("orders", "a")).health == "passing"
 
 
-async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted) -> None:
+async def test_delta_lists_added_modified_and_deleted_instances(server: LocalServer) -> None:
     for name in ("a", "b", "c"):
         await register(server, instanceId=name)
-    catalog = server.server.node.catalog
+    catalog = server.node.catalog
     catalog.now_ms += 200_000
 
     await server.request("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
@@ -457,11 +466,11 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted
     await register(server, instanceId="e")
     await server.request("/eureka/apps/ORDERS/e", method="DELETE")
 
-    found = await applications(server, "apps/delta")
-    assert found["apps__hashcode"] == "DOWN_1_UP_2_"
-    assert found["versions__delta"] == str(catalog.revision)
-    (app,) = found["application"]
-    assert {one["instanceId"]: one["actionType"] for one in app["instance"]} == {
+    result = await applications(server, "apps/delta")
+    assert result["apps__hashcode"] == "DOWN_1_UP_2_"
+    assert result["versions__delta"] == str(catalog.revision)
+    (app,) = result["application"]
+    assert {each["instanceId"]: each["actionType"] for each in app["instance"]} == {
         "b": "MODIFIED",
         "c": "DELETED",
         "d": "ADDED",
@@ -469,33 +478,35 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted
     }
 
 
-async def test_a_delta_without_a_history_adds_everything(server: Mounted) -> None:
+async def test_delta_without_history_adds_every_instance(server: LocalServer) -> None:
     await register(server, instanceId="a")
-    catalog = server.server.node.catalog
+    catalog = server.node.catalog
     catalog.history.begin_after(catalog.revision, catalog.now_ms)
 
-    found = await applications(server, "apps/delta")
+    result = await applications(server, "apps/delta")
 
-    (app,) = found["application"]
-    assert [(one["instanceId"], one["actionType"]) for one in app["instance"]] == [("a", "ADDED")]
-    assert found["apps__hashcode"] == "UP_1_"
+    (app,) = result["application"]
+    assert [(each["instanceId"], each["actionType"]) for each in app["instance"]] == [
+        ("a", "ADDED")
+    ]
+    assert result["apps__hashcode"] == "UP_1_"
 
 
-async def test_a_suspect_is_down_while_there_are_better_ones(server: Mounted) -> None:
+async def test_zero_weight_appears_as_out_of_service(server: LocalServer) -> None:
     await server.register("orders", "a")
     await server.register("orders", "b", weight=0.0)
 
-    found = {one["instanceId"]: one["status"] for one in await instances(server)}
+    result = {each["instanceId"]: each["status"] for each in await instances(server)}
 
-    assert found == {"a": "UP", "b": "OUT_OF_SERVICE"}
+    assert result == {"a": "UP", "b": "OUT_OF_SERVICE"}
 
 
-async def instances(server: Mounted) -> list[Any]:
+async def instances(server: LocalServer) -> list[Any]:
     (app,) = (await applications(server))["application"]
     return app["instance"]  # type: ignore[no-any-return]
 
 
-async def test_response_is_gzipped_on_request(server: Mounted) -> None:
+async def test_response_is_gzipped_on_request(server: LocalServer) -> None:
     await register(server)
     await register(server, instanceId="a")
     plain = await applications(server)
@@ -512,7 +523,7 @@ async def test_response_is_gzipped_on_request(server: Mounted) -> None:
     assert response.json()["applications"]["apps__hashcode"] == "UP_3_"
 
 
-async def test_a_packed_body_is_read_and_no_bomb_is(server: Mounted) -> None:
+async def test_gzip_body_is_accepted_within_the_size_limit(server: LocalServer) -> None:
     headers = {"content-encoding": "gzip"}
     path = "/eureka/apps/ORDERS"
     await server.request(path, 204, method="POST", content=gzip.compress(posted()), headers=headers)
@@ -575,8 +586,8 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
         (posted(countryId=1.5), "countryId"),
     ],
 )
-async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
-    server: Mounted, body: bytes, message: str
+async def test_invalid_registration_is_rejected_with_a_reason(
+    server: LocalServer, body: bytes, message: str
 ) -> None:
     response = await server.request("/eureka/apps/ORDERS", 400, method="POST", content=body)
 
@@ -589,10 +600,10 @@ async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
     [
         ("PUT", "apps/MY%0AAPP/x", 400, "app"),
         ("GET", "apps/A%09B", 400, "app"),
-        ("PUT", f"{ONE[8:]}/status?value=WELL", 400, "value"),
-        ("PUT", f"{ONE[8:]}/status", 400, "value"),
-        ("DELETE", f"{ONE[8:]}/status?value=WELL", 400, "value"),
-        ("PUT", f"{ONE[8:]}/metadata?a%0Ab=v", 400, "meta"),
+        ("PUT", f"{INSTANCE_PATH[8:]}/status?value=WELL", 400, "value"),
+        ("PUT", f"{INSTANCE_PATH[8:]}/status", 400, "value"),
+        ("DELETE", f"{INSTANCE_PATH[8:]}/status?value=WELL", 400, "value"),
+        ("PUT", f"{INSTANCE_PATH[8:]}/metadata?a%0Ab=v", 400, "meta"),
         ("GET", "apps/ORDERS/%ff", 400, "UTF-8"),
         ("GET", "apps/ORDERS/%zz", 400, "hexadecimal"),
         ("PATCH", "apps", 405, "GET, HEAD"),
@@ -601,7 +612,7 @@ async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
     ],
 )
 async def test_invalid_request_is_rejected_with_a_reason(
-    server: Mounted, method: str, path: str, status: int, message: str
+    server: LocalServer, method: str, path: str, status: int, message: str
 ) -> None:
     await register(server)
 
@@ -610,7 +621,7 @@ async def test_invalid_request_is_rejected_with_a_reason(
     assert message in response.text
 
 
-async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
+async def test_cross_origin_write_gets_403(server: LocalServer) -> None:
     await server.request(
         "/eureka/apps/ORDERS",
         403,
@@ -620,8 +631,8 @@ async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
     )
 
 
-async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
-    for given, path in (
+async def test_ids_outside_the_waypost_alphabet_round_trip(server: LocalServer) -> None:
+    for instance_id, path in (
         ("a/b c", "a%2Fb%20c"),
         ("[::1]:orders:80", "[::1]:orders:80"),
         ("_x", "_x"),
@@ -629,14 +640,14 @@ async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
         ("eureka:a@2Fb", "eureka:a@2Fb"),
         ("user@host", "user@host"),
     ):
-        await register(server, instanceId=given)
+        await register(server, instanceId=instance_id)
         await server.request(f"/eureka/apps/ORDERS/{path}", method="PUT")
-        assert (await shown(server, f"apps/ORDERS/{path}"))["instanceId"] == given
-        assert (await shown(server, f"instances/{path}"))["instanceId"] == given
+        assert (await shown(server, f"apps/ORDERS/{path}"))["instanceId"] == instance_id
+        assert (await shown(server, f"instances/{path}"))["instanceId"] == instance_id
         await server.request(f"/eureka/apps/ORDERS/{path}", method="DELETE")
 
 
-async def test_invalid_metadata_from_other_apis_does_not_break_listings(server: Mounted) -> None:
+async def test_invalid_foreign_metadata_does_not_break_listings(server: LocalServer) -> None:
     nonsense = {
         f"eureka.{key}": "nonsense"
         for key in (
@@ -659,28 +670,20 @@ async def test_invalid_metadata_from_other_apis_does_not_break_listings(server: 
     await server.request("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
 
 
-async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
+async def test_long_list_yields_to_the_event_loop(server: LocalServer) -> None:
     for service in range(20):
         await asyncio.gather(*(server.register(f"s{service}", f"o-{n}") for n in range(20)))
-    turns = 0
 
-    async def other() -> None:
-        nonlocal turns
-        while True:
-            await asyncio.sleep(0)
-            turns += 1
+    listed, iterations = await count_iterations(server, "/eureka/apps")
 
-    task = asyncio.create_task(applications(server))
-    counting = asyncio.create_task(other())
-    assert len((await task)["application"]) == 20
-    counting.cancel()
-    assert turns > 4
+    assert len(listed["applications"]["application"]) == 20
+    assert iterations >= 200
 
 
-async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> None:
+async def test_corrupted_body_causes_no_internal_error(server: LocalServer) -> None:
     rng = random.Random(4)
     await register(server)
-    as_xml = (await server.request(ONE)).content
+    as_xml = (await server.request(INSTANCE_PATH)).content
     for _ in range(400):
         body = bytearray(rng.choice((posted(), as_xml)))
         for _ in range(rng.randrange(1, 6)):
@@ -701,19 +704,19 @@ async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> Non
     ElementTree.fromstring((await server.request("/eureka/apps")).text)
 
 
-async def test_older_registration_does_not_replace_a_newer_one(server: Mounted) -> None:
+async def test_older_registration_does_not_replace_a_newer_one(server: LocalServer) -> None:
     await register(server, lastDirtyTimestamp="2000")
 
     await register(server, lastDirtyTimestamp="1000", status="STARTING", ipAddr="10.0.0.2")
-    found = await shown(server)
-    assert (found["status"], found["ipAddr"]) == ("UP", "10.0.0.1")
+    result = await shown(server)
+    assert (result["status"], result["ipAddr"]) == ("UP", "10.0.0.1")
 
     await register(server, lastDirtyTimestamp="2000", status="DOWN")
     assert (await shown(server))["status"] == "DOWN"
 
 
-async def test_newest_of_concurrent_registrations_wins(server: Mounted) -> None:
-    api = EurekaApi(server.features, server.registry.unfiltered)
+async def test_newest_of_concurrent_registrations_wins(server: LocalServer) -> None:
+    api = mounted_api(server, "eureka")
     # Without sockets, both requests reach the handler before either is written.
     bodies = [posted(lastDirtyTimestamp=dirty) for dirty in ("2000", "1000")]
     responses = await asyncio.gather(

@@ -40,7 +40,7 @@ from waypost.model import (
     validate_service,
 )
 
-# What XML can carry, without what its readers make of line ends and we of spaces around.
+# These characters survive XML, which normalizes line ends, and the parser, which strips spaces.
 LETTERS = st.characters(
     blacklist_categories=("Cs", "Cc", "Zs", "Zl", "Zp", "Cn", "Co"), blacklist_characters="\x00"
 )
@@ -102,25 +102,25 @@ def by_json(info: InstanceInfo) -> InstanceInfo:
 
 def by_xml(info: InstanceInfo) -> InstanceInfo:
     text = element("instance", fields_of(info))
-    ElementTree.fromstring(text)  # it is XML to others too
+    ElementTree.fromstring(text)  # An independent parser accepts it too.
     root, fields = parse(text.encode())
     assert root == "instance"
     return read_info(fields)
 
 
 @given(infos())
-def test_json_says_all_of_it(info: InstanceInfo) -> None:
+def test_info_round_trips_through_json(info: InstanceInfo) -> None:
     assert by_json(info) == info
 
 
 @given(infos())
-def test_xml_says_all_of_it(info: InstanceInfo) -> None:
+def test_info_round_trips_through_xml(info: InstanceInfo) -> None:
     assert by_xml(info) == info
     assert by_xml(by_json(info)) == info
 
 
 @given(infos())
-def test_our_instance_says_all_of_it(info: InstanceInfo) -> None:
+def test_info_round_trips_through_a_record(info: InstanceInfo) -> None:
     health, why = health_of(info.status)
     record = Record(instance_of(info), health, 0, why, False, "lease", 1)
 
@@ -147,7 +147,7 @@ def test_our_instance_says_all_of_it(info: InstanceInfo) -> None:
     st.sampled_from(("starting", "passing", "warning", "critical", "draining")),
     st.booleans(),
 )
-def test_an_instance_of_any_api_is_shown_in_both_forms(
+def test_instance_of_any_api_encodes_in_both_formats(
     instance: Instance, health: Any, is_resolvable: bool
 ) -> None:
     record = Record(instance, health, 5, "override: ", False, "", 1)
@@ -161,7 +161,7 @@ def test_an_instance_of_any_api_is_shown_in_both_forms(
 
 
 @given(st.text(max_size=40))
-def test_every_instance_id_comes_back_from_ours(instance_id: str) -> None:
+def test_eureka_id_round_trips(instance_id: str) -> None:
     if refusal(lambda: id_of(instance_id)) is not None:
         assert len(instance_id.encode()) * 3 > 120
         return
@@ -170,12 +170,12 @@ def test_every_instance_id_comes_back_from_ours(instance_id: str) -> None:
 
 
 @given(st.from_regex(r"(eureka:)?[A-Za-z0-9][A-Za-z0-9._:@-]{0,20}(@[0-9A-F]{2})?", fullmatch=True))
-def test_every_id_of_ours_comes_back_from_eureka_s(own_id: str) -> None:
+def test_waypost_id_round_trips(own_id: str) -> None:
     assert id_of(instance_id_of(own_id)) == own_id
 
 
 @given(SERVICES)
-def test_every_service_comes_back_from_its_application(service: str) -> None:
+def test_service_round_trips_through_its_application(service: str) -> None:
     app = app_of(service)
 
     assert app == app.upper()
@@ -183,14 +183,14 @@ def test_every_service_comes_back_from_its_application(service: str) -> None:
 
 
 @given(st.text(max_size=20))
-def test_a_name_of_an_application_is_a_service_or_refused(app: str) -> None:
+def test_application_name_is_a_valid_service_or_rejected(app: str) -> None:
     refused = refusal(lambda: validate_service(service_of(app)))
 
     assert refused is None or refused.field == "app"
 
 
 @given(st.text(st.characters(blacklist_categories=("Cs",)), min_size=1, max_size=20))
-def test_every_key_is_the_name_of_an_element(key: str) -> None:
+def test_any_key_round_trips_as_an_element_name(key: str) -> None:
     name = encode_name(key)
 
     assert ElementTree.fromstring(f"<{name}/>").tag == name
@@ -198,7 +198,7 @@ def test_every_key_is_the_name_of_an_element(key: str) -> None:
 
 
 @given(st.text())
-def test_any_text_makes_xml_that_reads_the_same_or_says_what_it_lost(text: str) -> None:
+def test_text_round_trips_except_for_invalid_xml_characters(text: str) -> None:
     read = ElementTree.fromstring(element("x", {"@a": text, "$": text}))
 
     retained = re.sub(NOT_IN_XML, "\ufffd", text)
@@ -212,7 +212,7 @@ def test_arbitrary_body_is_parsed_or_rejected_as_invalid(body: bytes) -> None:
     assert refused is None or refused.field == "body"
 
 
-def test_a_key_that_looks_like_an_attribute_is_none() -> None:
+def test_key_that_looks_like_an_attribute_stays_a_key() -> None:
     fields = {"metadata": {"@a": "1", "$": "2"}}
 
     assert parse(element("instance", fields).encode()) == ("instance", fields)
@@ -229,13 +229,13 @@ NAMES = ("app", "port", "leaseInfo", "metadata", "dataCenterInfo", "status", "la
 
 
 @given(st.dictionaries(st.sampled_from(NAMES), FIELDS))
-def test_any_fields_are_an_instance_or_are_refused_in_words(fields: dict[str, Any]) -> None:
-    usual = fields_of(
+def test_arbitrary_fields_are_parsed_or_rejected(fields: dict[str, Any]) -> None:
+    valid = fields_of(
         InstanceInfo(
             app="A", instance_id="a", host_name="h", ip_addr="10.0.0.1", port=Port(1, True)
         )
     )
-    refused = refusal(lambda: instance_of(read_info({**usual, **fields})))
+    refused = refusal(lambda: instance_of(read_info({**valid, **fields})))
 
     assert refused is None or refused.message
 
@@ -252,7 +252,7 @@ def test_any_fields_are_an_instance_or_are_refused_in_words(fields: dict[str, An
         ("DOWN", "OUT_OF_SERVICE", "DOWN"),
     ],
 )
-def test_an_override_counts_for_those_who_would_serve(own: Any, override: Any, status: str) -> None:
+def test_override_applies_unless_down_or_starting(own: Any, override: Any, status: str) -> None:
     health, why = overridden(own, override)
     record = Record(Instance("a", "a", "h", 1), health, 0, why, False, "", 1)
 
@@ -261,7 +261,7 @@ def test_an_override_counts_for_those_who_would_serve(own: Any, override: Any, s
 
 
 @pytest.mark.parametrize("port", [8080, "8080", {"$": 8080}, {"$": "8080", "@enabled": True}])
-def test_a_port_may_be_written_as_each_client_does(port: object) -> None:
+def test_port_accepts_the_form_of_every_client(port: object) -> None:
     info = read_info(
         {
             "app": "a",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost._protocol.commands import Attach, Register, Suspect
 from waypost._server.api.eureka.catalog_view import WINDOW_MS, CatalogView, Form
 from waypost.model import HEALTHS, Instance
@@ -16,8 +16,8 @@ from waypost.model import HEALTHS, Instance
 FORMS: tuple[Form, ...] = ("json", "xml")
 
 
-async def change(server: Mounted, rng: random.Random) -> None:
-    """Anything that may happen to one of a few instances."""
+async def change(server: LocalServer, rng: random.Random) -> None:
+    """Apply a random change to one of a few instances."""
     service, instance_id = f"s{rng.randrange(3)}", f"i{rng.randrange(4)}"
     match rng.randrange(5):
         case 0 | 1:
@@ -37,8 +37,8 @@ async def change(server: Mounted, rng: random.Random) -> None:
             await suspect(server, service, instance_id)
 
 
-async def suspect(server: Mounted, service: str, instance_id: str) -> None:
-    """Lose the connection of its session."""
+async def suspect(server: LocalServer, service: str, instance_id: str) -> None:
+    """Register an instance in a session that has lost its connection."""
     session = f"of-{service}-{instance_id}"
     done = await server.registry.write([Attach(session, "elsewhere", 60_000, 60_000)])
     attachment = done.outcomes[0]
@@ -48,24 +48,22 @@ async def suspect(server: Mounted, service: str, instance_id: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
-    server: Mounted, seed: int
-) -> None:
+async def test_cached_list_equals_a_fresh_list(server: LocalServer, seed: int) -> None:
     rng = random.Random(seed)
     cached = CatalogView(server.registry.unfiltered)
     for _ in range(60):
         for _ in range(rng.randrange(1, 4)):
             await change(server, rng)
         form = rng.choice(FORMS)
-        for what in ("all", "delta"):
+        for listing in ("all", "delta"):
             new = CatalogView(server.registry.unfiltered)
-            assert await cached.encoded(what, form, gzip=False) == await new.encoded(
-                what, form, gzip=False
+            assert await cached.encoded(listing, form, gzip=False) == await new.encoded(
+                listing, form, gzip=False
             )
 
 
-async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
-    server: Mounted,
+async def test_list_built_during_changes_matches_its_hash_code(
+    server: LocalServer,
 ) -> None:
     for number in range(300):
         await server.register(f"s{number % 3}", f"i{number}")
@@ -77,26 +75,24 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 
     changing = asyncio.create_task(change_all())
     while not changing.done():
-        found = json.loads(b"".join(await view.encoded("all", "json", gzip=False)))["applications"]
-        counts = Counter(one["status"] for app in found["application"] for one in app["instance"])
+        listed = json.loads(b"".join(await view.encoded("all", "json", gzip=False)))["applications"]
+        counts = Counter(one["status"] for app in listed["application"] for one in app["instance"])
         code = "".join(f"{status}_{counts[status]}_" for status in sorted(counts))
-        assert found["apps__hashcode"] == code
+        assert listed["apps__hashcode"] == code
         await asyncio.sleep(0)
     await changing
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
-    server: Mounted, seed: int
-) -> None:
+async def test_applying_deltas_yields_the_full_list(server: LocalServer, seed: int) -> None:
     rng = random.Random(seed)
     view = CatalogView(server.registry.unfiltered)
     for _ in range(20):
         await change(server, rng)
-    mine = by_id(json.loads(b"".join(await view.encoded("all", "json", gzip=False))))
+    replica = by_id(json.loads(b"".join(await view.encoded("all", "json", gzip=False))))
     catalog = server.registry.unfiltered.catalog
     for _ in range(60):
-        # What came before is older than the deltas' window.
+        # Move the earlier changes out of the delta window.
         catalog.now_ms += WINDOW_MS + 1
         await change(server, rng)
         delta = json.loads(b"".join(await view.encoded("delta", "json", gzip=False)))
@@ -105,11 +101,11 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
                 key = app["name"], one["instanceId"]
                 action = one.pop("actionType")
                 if action == "DELETED":
-                    mine.pop(key, None)
+                    replica.pop(key, None)
                 else:
-                    mine[key] = one
+                    replica[key] = one
         full = json.loads(b"".join(await view.encoded("all", "json", gzip=False)))
-        assert mine == by_id(full)
+        assert replica == by_id(full)
         code = delta["applications"]["apps__hashcode"]
         assert code == full["applications"]["apps__hashcode"]
 

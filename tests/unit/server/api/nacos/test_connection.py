@@ -8,17 +8,16 @@ import grpc
 import pytest
 
 from tests.support.nacos_peer import UNARY, framed, payload, read
-from tests.support.ports import free_ports
-from tests.unit.server.api.mounted import mounted
-from tests.unit.server.api.nacos.world import World, until
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
+from tests.support.nodes import running_server, server_in_thread
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._server.listeners import NacosListener
 
 
-async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
+async def test_grpcio_client_gets_responses_and_error_codes(nacos: NacosHarness):
     def request() -> None:
-        with grpc.insecure_channel(world.server.server.addresses["nacos"]) as channel:
+        with grpc.insecure_channel(nacos.server.addresses["nacos"]) as channel:
             call = channel.unary_unary(UNARY)
             assert read(call(payload("ServerCheckRequest", {})))["connectionId"]
             assert read(call(payload("HealthCheckRequest", {})))["errorCode"] == 301
@@ -29,8 +28,8 @@ async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
     await asyncio.to_thread(request)
 
 
-async def test_every_damaged_request_gets_an_answer(world: World):
-    peer, rng = await world.connect(), Random(1)
+async def test_every_corrupted_request_gets_a_response(nacos: NacosHarness):
+    peer, rng = await nacos.connect(), Random(1)
     host = {"ip": "::1", "port": 80, "weight": 1e3, "metadata": {"k": "v"}, "clusterName": "c"}
     body = {"type": "registerInstance", "serviceName": "G@@web", "instance": host}
     codes = set()
@@ -41,21 +40,22 @@ async def test_every_damaged_request_gets_an_answer(world: World):
     assert codes == {0, 302, 400, 500}
 
 
-async def test_a_wrong_field_is_no_error_response_after_which_java_would_reconnect(world: World):
-    response = await (await world.connect()).request("InstanceRequest", 400, instance={"ip": None})
+async def test_invalid_field_keeps_the_response_type_for_java(nacos: NacosHarness):
+    """The Java client reconnects after an ErrorResponse."""
+    response = await (await nacos.connect()).request("InstanceRequest", 400, instance={"ip": None})
     assert response["kind"] == "InstanceResponse"
     assert "instance.ip" in response["message"]
 
 
-async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World):
-    peer, content = await world.connect(), "x" * 400_000
+async def test_responses_larger_than_the_buffers_all_arrive(nacos: NacosHarness):
+    peer, content = await nacos.connect(), "x" * 400_000
     await peer.request("ConfigPublishRequest", dataId="big", content=content)
     responses = [peer.request("ConfigQueryRequest", dataId="big") for _ in range(40)]
     assert {each["content"] for each in await asyncio.gather(*responses)} == {content}
 
 
-async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: World):
-    greedy, other = await world.connect(), await world.connect()
+async def test_responses_do_not_pile_up_for_a_stalled_client(nacos: NacosHarness):
+    greedy, other = await nacos.connect(), await nacos.connect()
     await other.request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
     greedy.transport.pause_reading()
     for _ in range(100):
@@ -63,47 +63,53 @@ async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: Wor
         greedy.send(greedy.open(UNARY), framed(request), ends=True)
     await other.register("web", 1)
 
-    connections = world.server.server.listener(NacosListener).server.clients.open
+    connections = nacos.server.listener(NacosListener).server.clients.open
     assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
 
 
-async def test_an_endless_request_ends_its_connection(world: World):
-    peer = await world.connect()
+async def test_oversized_request_closes_the_connection(nacos: NacosHarness):
+    peer = await nacos.connect()
     with pytest.raises(ConnectionResetError):
         await peer.call(bytes(5 << 20))
 
 
-async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
-    unauthenticated, frozen = await world.connect(sets_up=False), await world.connect()
+async def test_silent_client_loses_its_instances_and_watches(nacos: NacosHarness):
+    unauthenticated, frozen = await nacos.connect(sets_up=False), await nacos.connect()
     await frozen.subscribe("web")
     await frozen.register("web", 1)
     frozen.transport.pause_reading()
 
-    world.ahead_s += 31
+    nacos.ahead_s += 31
 
     await unauthenticated.closed.wait()
-    await until(lambda: not world.records("web") and not world.server.registry.status().watchers)
+    await wait_until(
+        lambda: not nacos.records("web") and not nacos.server.registry.status().watchers,
+        "the instance and the watch are removed",
+    )
 
 
-async def test_the_api_can_be_closed():
-    async with mounted(without={"nacos"}) as server:
-        assert "nacos" not in server.server.addresses
+async def test_disabled_api_opens_no_port_and_gets_501():
+    async with running_server(without={"nacos"}) as server:
+        assert "nacos" not in server.addresses
         await server.request("/nacos/v1/cs/configs?dataId=a", 501)
 
 
-def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():
-    (port,) = free_ports(1)
-    with socket.create_server(("127.0.0.1", port + 1000)):
-        thread = ServerThread(ServerConfig(native_port=0, http_port=port)).start()
+def test_grpc_port_in_use_is_a_warning():
+    port = free_port()
+    with (
+        socket.create_server(("127.0.0.1", port + 1000)),
+        server_in_thread(http_port=port) as thread,
+    ):
         (warning,) = thread.server.registry.status().warnings
-        thread.stop()
     assert f"port {port + 1000} is not available" in warning
 
 
 @pytest.mark.parametrize("garbage", [b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n", b"\0" * 64])
-async def test_bad_connection_does_not_drop_requests_in_its_batch(world: World, garbage: bytes):
-    peer = await world.connect()
-    host, _, port = world.server.server.addresses["nacos"].rpartition(":")
+async def test_bad_connection_does_not_drop_requests_in_its_batch(
+    nacos: NacosHarness, garbage: bytes
+):
+    peer = await nacos.connect()
+    host, _, port = nacos.server.addresses["nacos"].rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     await reader.read(1)  # The server has accepted the connection and sent its settings.
 

@@ -17,7 +17,7 @@ HOST = Host("::1", 80)
 
 
 @given(NAMES)
-def test_every_name_becomes_one_that_dns_can_express_and_comes_back_as_it_was(name):
+def test_name_round_trips_through_a_valid_dns_name(name):
     for service in filter(None, (name.plain, name.hashed)):
         instance = instance_of(name, HOST, service)
         assert instance.service == service
@@ -27,30 +27,31 @@ def test_every_name_becomes_one_that_dns_can_express_and_comes_back_as_it_was(na
 
 
 @given(PARTS)
-def test_a_service_from_another_api_is_found_under_the_name_that_is_listed(written):
+def test_service_of_another_api_matches_its_listed_name(written):
     instance = Instance(read_name("", "", written).services[0], "one", "::1", 80)
     assert name_of(instance).includes(instance)
 
 
-def test_hashed_names_never_change_since_users_write_them_down():
+def test_hashed_name_is_stable():
+    """Users put hashed names into grants and configuration files."""
     assert read_name("", "", "providers:Hello::").hashed == "providers-hello-d2bcfb9e"
 
 
 @pytest.mark.parametrize(
     "metadata", [{"k": "v" * 1023}, {"k" * 1023: "v"}, {str(n): "v" for n in range(280)}]
 )
-def test_all_metadata_that_nacos_takes_is_kept_as_it_is(metadata):
+def test_metadata_within_the_nacos_limits_is_retained(metadata):
     name = read_name("", "", "orders")
     instance = instance_of(name, Host("::1", 80, metadata=metadata), name.plain)
     assert instance.meta.items() >= metadata.items()
     assert host_of(name, Record(instance, "passing", 0, "", False, "", 1)).metadata == metadata
 
 
-def test_metadata_has_a_limit_all_the_same():
+def test_oversized_metadata_is_rejected():
     with pytest.raises(Invalid, match="the limit is 32768"):
         instance_of(read_name("", "", "a"), Host("::1", 80, metadata={"k": "v" * 40_000}), "a")
 
 
-def test_a_client_cannot_set_the_metadata_that_waypost_keeps_for_itself():
+def test_reserved_metadata_keys_are_dropped():
     host = Host("::1", 80, metadata={"consul": "{}", "waypost-site": "b"})
     assert instance_of(read_name("", "", "a"), host, "a").meta == {"nacos.service": "a"}

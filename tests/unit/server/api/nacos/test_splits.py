@@ -5,66 +5,66 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.nacos.world import World
+from tests.unit.server.api.nacos.harness import NacosHarness
 
 LIST = "GET /v1/ns/instance/list"
 OWN = {1: 7, 2: 0.5, 3: 1.5, 4: 5}
 SPLIT = {1: 255, 2: 16, 3: 48, 4: 0}
 
 
-async def split(world: World) -> None:
+async def split(nacos: NacosHarness) -> None:
     """Register the versions 1, 2 and 3 through the Nacos API. Version 3 has no share."""
     for (port, weight), version in zip(OWN.items(), "1223", strict=True):
         host = {"port": port, "weight": weight, "clusterName": f"v{version}"}
-        await write(world, "POST", host | {"metadata": {"version": version}})
-    await world.server.features.routing.set_split("web", {"1": 80, "2": 20})
+        await write(nacos, "POST", host | {"metadata": {"version": version}})
+    await nacos.server.features.routing.set_split("web", {"1": 80, "2": 20})
 
 
-async def write(world: World, method: str, host: dict[str, Any]) -> None:
+async def write(nacos: NacosHarness, method: str, host: dict[str, Any]) -> None:
     fields = {name: host[name] for name in ("port", "weight", "clusterName")}
     fields |= {"ip": "127.0.0.1", "metadata": json.dumps(host["metadata"])}
-    await world.http(f"{method} /v1/ns/instance", serviceName="web", **fields)
+    await nacos.http(f"{method} /v1/ns/instance", serviceName="web", **fields)
 
 
 def weights(info: dict[str, Any]) -> dict[int, float]:
     return {host["port"]: host["weight"] for host in info["hosts"]}
 
 
-async def test_lists_and_pushes_follow_the_split(world: World) -> None:
-    await split(world)
-    peer = await world.connect()
-    assert weights(await world.http(LIST, serviceName="web")) == SPLIT
+async def test_lists_and_pushes_follow_the_split(nacos: NacosHarness) -> None:
+    await split(nacos)
+    peer = await nacos.connect()
+    assert weights(await nacos.http(LIST, serviceName="web")) == SPLIT
     assert weights((await peer.subscribe("web"))["serviceInfo"]) == SPLIT
 
-    await world.server.features.routing.set_split("web", {"3": 100})
+    await nacos.server.features.routing.set_split("web", {"3": 100})
     assert weights((await peer.pushed())["serviceInfo"]) == {1: 0, 2: 0, 3: 0, 4: 255}
 
-    await world.server.features.routing.clear("web")
+    await nacos.server.features.routing.clear("web")
     assert weights((await peer.pushed())["serviceInfo"]) == OWN
     response = await peer.request("ServiceQueryRequest", serviceName="web")
     assert weights(response["serviceInfo"]) == OWN
 
 
-async def test_cluster_without_a_share_ignores_the_split(world: World) -> None:
-    await split(world)
-    assert weights(await world.http(LIST, serviceName="web", clusters="v3")) == {4: 5}
+async def test_cluster_without_a_share_ignores_the_split(nacos: NacosHarness) -> None:
+    await split(nacos)
+    assert weights(await nacos.http(LIST, serviceName="web", clusters="v3")) == {4: 5}
 
 
-async def test_dubbo_host_without_a_share_is_omitted(world: World) -> None:
-    await split(world)
+async def test_dubbo_host_without_a_share_is_omitted(nacos: NacosHarness) -> None:
+    await split(nacos)
     meta = {"version": "3", "dubbo": "2.0.2"}
-    await write(world, "POST", {"port": 5, "weight": 1, "clusterName": "v3", "metadata": meta})
+    await write(nacos, "POST", {"port": 5, "weight": 1, "clusterName": "v3", "metadata": meta})
 
-    assert weights(await world.http(LIST, serviceName="web")) == SPLIT
+    assert weights(await nacos.http(LIST, serviceName="web")) == SPLIT
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-async def test_copying_a_listed_host_keeps_its_own_weight(world: World, method: str) -> None:
-    await split(world)
-    for host in (await world.http(LIST, serviceName="web"))["hosts"]:
-        await write(world, method, host | ({"weight": 9} if host["port"] == 2 else {}))
+async def test_copying_a_listed_host_keeps_its_own_weight(nacos: NacosHarness, method: str) -> None:
+    await split(nacos)
+    for host in (await nacos.http(LIST, serviceName="web"))["hosts"]:
+        await write(nacos, method, host | ({"weight": 9} if host["port"] == 2 else {}))
 
-    await world.server.features.routing.clear("web")
-    info = await world.http(LIST, serviceName="web")
+    await nacos.server.features.routing.clear("web")
+    info = await nacos.http(LIST, serviceName="web")
     assert weights(info) == OWN | {2: 9}
     assert all(list(host["metadata"]) == ["version"] for host in info["hosts"])

@@ -2,11 +2,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.unit.server.api.native.world import World, opened
+from tests.support.native_harness import NativeHarness, native_harness
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
+async def native() -> AsyncIterator[NativeHarness]:
     """Start an in-memory node that serves the native protocol on a fake clock."""
-    async with opened() as world:
-        yield world
+    async with native_harness() as harness:
+        yield harness

@@ -4,28 +4,26 @@ from typing import Any
 
 import pytest
 
+from tests.support.native_harness import NativeHarness
 from tests.support.native_peer import Peer, number
-from tests.unit.server.api.native.world import World, until
+from tests.support.waiting import wait_until
+from tests.unit.server.api.tokens import token_for
 from tests.unit.server.catalog.test_permissions import ANYTHING, REQUESTS
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
-from waypost._protocol.identities import ANYONE, Grants, sha256_of, token_of
+from waypost._protocol.identities import ANYONE, Grants, sha256_of
 from waypost.errors import Denied, Rejected, Unauthenticated
 from waypost.model import Instance
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
-ALONE = Grants(resolve=("pay",), register=("pay",))
+PAY_ONLY = Grants(resolve=("pay",), register=("pay",))
 
 
-def token(name: str) -> str:
-    return token_of(name.encode().ljust(32, b"."))
+class AccessClient:
+    """A connection that manages identities."""
 
-
-class Holder:
-    """An admin, and those whom he lets in."""
-
-    def __init__(self, world: World, peer: Peer) -> None:
-        self.world = world
+    def __init__(self, native: NativeHarness, peer: Peer) -> None:
+        self.native = native
         self.peer = peer
 
     async def request(
@@ -35,20 +33,20 @@ class Holder:
         return wire.decode_access_state(await self.peer.receive(wire.ALLOWED, frame_id))
 
     async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
-        """Let somebody in, and connect as him."""
+        """Create an identity, and connect with its token."""
         grants = grants or Grants(register=(name,), resolve=("*",))
-        await self.request("allow", name, grants=grants, sha256=sha256_of(token(name)), **more)
+        await self.request("allow", name, grants=grants, sha256=sha256_of(token_for(name)), **more)
         return await self.connect(name)
 
     async def connect(self, name: str, client: str = "") -> Peer:
-        peer = await self.world.connect(hello=False)
-        await peer.hello(client, token=token(name))
+        peer = await self.native.connect(hello=False)
+        await peer.hello(client, token=token_for(name))
         return peer
 
 
-async def administer(world: World, *, enforces: bool = True) -> Holder:
-    first = Holder(world, await world.connect())
-    admin = Holder(world, await first.allow("ann", Grants(admin=True)))
+async def administer(native: NativeHarness, *, enforces: bool = True) -> AccessClient:
+    first = AccessClient(native, await native.connect())
+    admin = AccessClient(native, await first.allow("ann", Grants(admin=True)))
     if enforces:
         await admin.request("enforce")
         assert wire.decode_fault(await first.peer.receive(wire.FAULT, 0)).code == "unauthenticated"
@@ -77,20 +75,20 @@ RESTRICTED = [k for k in REQUESTS if ANYTHING not in REQUESTS[k] and k != wire.A
 
 
 @pytest.mark.parametrize("kind", RESTRICTED)
-async def test_the_token_of_one_service_is_refused_for_another(world: World, kind: int) -> None:
-    admin = await administer(world)
+async def test_request_for_another_service_is_denied(native: NativeHarness, kind: int) -> None:
+    admin = await administer(native)
     orders = await admin.allow("orders")
     await orders.register("orders", "o-1")
-    pay = await admin.allow("pay", ALONE)
+    pay = await admin.allow("pay", PAY_ONLY)
 
     fault = await pay.fault(pay.request(kind, BODIES[kind]))
 
     assert fault.code == "denied"
-    assert world.record("orders", "o-1").health == "passing"
+    assert native.record("orders", "o-1").health == "passing"
 
 
-async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
-    admin = await administer(world)
+async def test_write_to_another_service_is_denied(native: NativeHarness) -> None:
+    admin = await administer(native)
     orders = await admin.allow("orders")
     await orders.register("orders", "o-1")
     pay = await admin.allow("pay")
@@ -106,14 +104,14 @@ async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
     await pay.register("pay", "p-1")
 
     assert [each.instance for each in (await pay.resolve("orders")).records] == [
-        world.record("orders", "o-1").instance
+        native.record("orders", "o-1").instance
     ]
 
 
-async def test_service_list_is_filtered_by_grants(world: World) -> None:
-    admin = await administer(world)
+async def test_service_list_is_filtered_by_grants(native: NativeHarness) -> None:
+    admin = await administer(native)
     await admin.peer.register("orders", "o-1")
-    pay = await admin.allow("pay", ALONE)
+    pay = await admin.allow("pay", PAY_ONLY)
     await pay.register("pay", "p-1")
 
     listed = wire.decode_services(await pay.receive(wire.SERVICES, pay.request(wire.LIST)))
@@ -121,20 +119,20 @@ async def test_service_list_is_filtered_by_grants(world: World) -> None:
     assert [each.service for each in listed.services] == ["pay"]
 
 
-async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World) -> None:
-    await administer(world)
+async def test_enforced_registry_rejects_hello_without_valid_token(native: NativeHarness) -> None:
+    await administer(native)
 
-    for wrong in ("", token("nobody"), "x"):
-        unauthenticated = await world.connect(hello=False)
+    for wrong in ("", token_for("unknown"), "x"):
+        unauthenticated = await native.connect(hello=False)
         with pytest.raises(Unauthenticated):
             await unauthenticated.hello(token=wrong)
 
 
-async def test_client_without_a_token_has_the_anonymous_grants(world: World) -> None:
-    admin = await administer(world)
+async def test_client_without_a_token_has_the_anonymous_grants(native: NativeHarness) -> None:
+    admin = await administer(native)
     await admin.peer.register("orders", "o-1")
     await admin.request("allow", ANYONE, grants=Grants(resolve=("orders",)))
-    unauthenticated = await world.connect()
+    unauthenticated = await native.connect()
 
     assert len((await unauthenticated.resolve("orders")).records) == 1
     with pytest.raises(Denied, match="requires a token"):
@@ -145,10 +143,10 @@ async def test_client_without_a_token_has_the_anonymous_grants(world: World) -> 
         await unauthenticated.attach("s")
 
 
-async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
-    world: World,
+async def test_revocation_removes_instances_and_closes_connections(
+    native: NativeHarness,
 ) -> None:
-    admin = await administer(world)
+    admin = await administer(native)
     orders = await admin.allow("orders")
     await orders.attach("s")
     await orders.register("orders", "o-1", "s")
@@ -157,7 +155,7 @@ async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
     state = await admin.request("revoke", "orders")
 
     assert state.outcome == 1
-    assert world.find("orders", "o-1") is None
+    assert native.find("orders", "o-1") is None
     for peer in (orders, idle):
         peer.is_polite = True
         with pytest.raises(Unauthenticated):
@@ -169,94 +167,94 @@ async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
         await admin.connect("orders")
 
 
-async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused(
-    world: World,
+async def test_write_in_flight_during_revocation_is_refused(
+    native: NativeHarness,
 ) -> None:
-    admin = await administer(world)
+    admin = await administer(native)
     orders = await admin.allow("orders")
-    world.gate.hold()
+    native.gate.hold()
     revoking = admin.peer.request(wire.ACCESS, wire.AccessRequest("revoke", "orders"))
-    await until(lambda: world.node.replica.waiting_commands > 0)
+    await wait_until(lambda: native.node.replica.waiting_commands > 0, "the revocation is queued")
     orders.request(wire.WRITE, [Register(ORDERS)])
-    await until(lambda: world.node.replica.waiting_commands > 2)
+    await wait_until(lambda: native.node.replica.waiting_commands > 2, "the write is queued")
 
-    world.gate.release()
+    native.gate.release()
 
     await admin.peer.receive(wire.ALLOWED, revoking)
-    assert world.find("orders", "o-1") is None
+    assert native.find("orders", "o-1") is None
 
 
-async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_succeeds_once(
-    world: World,
+async def test_write_in_flight_during_rotation_is_applied_once(
+    native: NativeHarness,
 ) -> None:
-    admin = await administer(world)
+    admin = await administer(native)
     await admin.allow("orders")
     orders = await admin.connect("orders", "a client")
-    world.gate.hold()
-    more = wire.AccessRequest("rotate", "orders", sha256=sha256_of(token("new")), ms=60_000)
+    native.gate.hold()
+    more = wire.AccessRequest("rotate", "orders", sha256=sha256_of(token_for("new")), ms=60_000)
     rotating = admin.peer.request(wire.ACCESS, more)
-    await until(lambda: world.node.replica.waiting_commands > 0)
+    await wait_until(lambda: native.node.replica.waiting_commands > 0, "the rotation is queued")
     frame_id = orders.request(wire.WRITE, [Register(ORDERS)])
-    await until(lambda: world.node.replica.waiting_commands > 2)
+    await wait_until(lambda: native.node.replica.waiting_commands > 2, "the write is queued")
 
-    world.gate.release()
+    native.gate.release()
 
     await admin.peer.receive(wire.ALLOWED, rotating)
     first = wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id))
     orders.send_frame(wire.WRITE, frame_id, [Register(ORDERS)])
     assert wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id)) == first
-    assert number(first.outcomes[0]) == world.record("orders", "o-1").instance.incarnation
+    assert number(first.outcomes[0]) == native.record("orders", "o-1").instance.incarnation
 
 
-async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: World) -> None:
-    admin = await administer(world)
+async def test_session_id_is_useless_to_another_identity(native: NativeHarness) -> None:
+    admin = await administer(native)
     await admin.allow("orders")
     orders = await admin.connect("orders", "a client")
     await orders.attach("s")
     await orders.register("orders", "o-1", "s")
-    thief = await admin.allow("pay")
-    shown = (await thief.resolve("orders")).records[0].session
+    attacker = await admin.allow("pay")
+    shown = (await attacker.resolve("orders")).records[0].session
 
-    await thief.attach("s")
-    await thief.receive(wire.OUTCOMES, thief.request(wire.DETACH, "s"))
-    await thief.fault(thief.request(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
+    await attacker.attach("s")
+    await attacker.receive(wire.OUTCOMES, attacker.request(wire.DETACH, "s"))
+    await attacker.fault(attacker.request(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
 
-    assert world.record("orders", "o-1").session == shown
-    assert not world.record("orders", "o-1").suspect
+    assert native.record("orders", "o-1").session == shown
+    assert not native.record("orders", "o-1").suspect
 
 
-async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world: World) -> None:
-    admin = await administer(world)
+async def test_old_token_expires_after_rotation(native: NativeHarness) -> None:
+    admin = await administer(native)
     orders = await admin.allow("orders")
-    new = sha256_of(token("new"))
+    new = sha256_of(token_for("new"))
 
     state = await admin.request("rotate", "orders", sha256=new, ms=5_000)
 
     assert state.identities[0].tokens == 2
-    await world.advance(4)
+    await native.advance(4)
     await orders.register("orders", "o-1")
-    await world.advance(2)
+    await native.advance(2)
     assert (await orders.fault(0)).code == "unauthenticated"
-    newer = await world.connect(hello=False)
-    await newer.hello(token=token("new"))
+    newer = await native.connect(hello=False)
+    await newer.hello(token=token_for("new"))
     await newer.register("orders", "o-2")
 
 
-async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world: World) -> None:
-    nobody = Holder(world, await world.connect())
+async def test_only_the_first_admin_is_created_without_a_token(native: NativeHarness) -> None:
+    anonymous = AccessClient(native, await native.connect())
     with pytest.raises(Rejected, match="Create an admin"):
-        await nobody.request("enforce")
-    await nobody.allow("ann", Grants(admin=True))
+        await anonymous.request("enforce")
+    await anonymous.allow("ann", Grants(admin=True))
 
     for operation in ("allow", "list", "revoke", "enforce"):
         with pytest.raises(Denied, match="Only an admin"):
-            await nobody.request(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
+            await anonymous.request(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
 
-    await nobody.peer.register("orders", "o-1")
+    await anonymous.peer.register("orders", "o-1")
 
 
-async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> None:
-    admin = await administer(world)
+async def test_last_admin_of_an_enforced_registry_cannot_be_removed(native: NativeHarness) -> None:
+    admin = await administer(native)
 
     with pytest.raises(Rejected, match="only admin"):
         await admin.request("revoke", "ann")
@@ -264,13 +262,13 @@ async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> Non
         await admin.request("allow", "ann", grants=Grants(resolve=("*",)), replaces=True)
 
     await admin.request("open")
-    with pytest.raises(Unauthenticated):  # his own connection ends with him
+    with pytest.raises(Unauthenticated):  # The revocation closes the admin's own connection.
         await admin.request("revoke", "ann")
-    assert not world.node.catalog.identities.by_name
+    assert not native.node.catalog.identities.by_name
 
 
-async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world: World) -> None:
-    admin = await administer(world, enforces=False)
+async def test_clients_with_tokens_survive_enforcement(native: NativeHarness) -> None:
+    admin = await administer(native, enforces=False)
     orders = await admin.allow("orders")
     await orders.attach("s")
     await orders.register("orders", "o-1", "s")
@@ -278,15 +276,15 @@ async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world
     await admin.request("enforce")
 
     await orders.register("orders", "o-2", "s")
-    assert not world.record("orders", "o-1").suspect
+    assert not native.record("orders", "o-1").suspect
 
 
-async def test_watch_ends_when_its_grant_is_removed(world: World) -> None:
-    admin = await administer(world)
+async def test_watch_ends_when_its_grant_is_removed(native: NativeHarness) -> None:
+    admin = await administer(native)
     pay = await admin.allow("pay")
     watch = pay.request(wire.WATCH, wire.Watch("orders"))
     await pay.receive(wire.SNAPSHOT, watch)
 
-    await admin.request("allow", "pay", grants=ALONE, replaces=True)
+    await admin.request("allow", "pay", grants=PAY_ONLY, replaces=True)
 
     assert (await pay.fault(0)).code == "denied"

@@ -3,14 +3,17 @@
 import asyncio
 import time
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 import uvloop
 
-from tests.unit.server.api.native.test_connection import fill
-from tests.unit.server.api.native.world import World, opened, until
+from tests.support.native_harness import NativeHarness, native_harness
+from tests.support.waiting import wait_until
+from tests.unit.server.api.native.large_instances import fill
 from tests.unit.server.runtime.test_scheduler import most_per_iteration, work
 from waypost._protocol import wire
+from waypost._server.api.native import server
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
@@ -25,27 +28,27 @@ from waypost._server.runtime.scheduler import (
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
-async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
-    another = NativeServer(world.node, world.features, "127.0.0.1", 0)
+async def test_port_zero_binds_a_free_port(native: NativeHarness) -> None:
+    another = NativeServer(native.node, native.features, "127.0.0.1", 0)
 
     host, port = await another.start()
 
-    assert (host, port) != world.address
+    assert (host, port) != native.address
     assert port > 0
     await another.stop()
 
 
-async def test_a_port_that_is_taken_is_an_error(world: World) -> None:
-    another = NativeServer(world.node, world.features, *world.address)
+async def test_port_in_use_raises(native: NativeHarness) -> None:
+    another = NativeServer(native.node, native.features, *native.address)
 
     with pytest.raises(OSError, match="ddress already in use"):
         await another.start()
 
 
-async def test_a_stop_tells_every_client_to_go_and_then_closes(world: World) -> None:
-    peers = [await world.connect() for _ in range(3)]
+async def test_stop_sends_going_and_closes_connections(native: NativeHarness) -> None:
+    peers = [await native.connect() for _ in range(3)]
 
-    stopping = asyncio.ensure_future(world.server.stop())
+    stopping = asyncio.ensure_future(native.server.stop())
 
     for peer in peers:
         assert await peer.receive(wire.GOING, 0) == b""
@@ -53,8 +56,8 @@ async def test_a_stop_tells_every_client_to_go_and_then_closes(world: World) -> 
     await stopping
 
 
-class Company:
-    """Another node that is there."""
+class ReachablePeers:
+    """The peers of a node whose cluster is reachable."""
 
     are_reachable = True
 
@@ -62,91 +65,105 @@ class Company:
         return []
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
-        return b"a beginning"
+        return b"bootstrap"
 
     async def close(self) -> None:
         pass
 
 
-async def test_a_stop_waits_for_clients_that_are_on_their_way_to_another_node(
-    world: World,
+async def test_stop_waits_for_clients_that_move_to_another_node(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world.node.peers = cast("PeerNodes", Company())
-    peer = await world.connect()
+    monkeypatch.setattr(server, "_GOING_S", 0)  # Without peers, the node would not wait at all.
+    monkeypatch.setattr(server, "_STEP_S", 3_600)
+    native.node.peers = cast("PeerNodes", ReachablePeers())
+    peer = await native.connect()
 
-    stopping = asyncio.ensure_future(world.server.stop())
+    stopping = asyncio.ensure_future(native.server.stop())
     await peer.receive(wire.GOING, 0)
-    await asyncio.sleep(0.6)  # it attaches its session elsewhere, where many others do the same
+    await peer.fence()
 
     assert await peer.register("orders", "o-1") == 1
     peer.close()
     await stopping
 
 
-async def test_a_stop_sends_clients_away_one_after_the_other(world: World) -> None:
-    world.node.peers = cast("PeerNodes", Company())
+async def test_stop_moves_a_limited_number_of_clients_at_a_time(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_STEP_S", 3_600)
+    native.node.peers = cast("PeerNodes", ReachablePeers())
     for _ in range(LEAVING_MAX + 5):
-        await world.connect()
+        await native.connect()
 
-    stopping = asyncio.ensure_future(world.server.stop())
-    await until(lambda: any(each.is_going_away for each in world.server.connections))
-    received = [each for each in world.server.connections if each.is_going_away]
+    stopping = asyncio.ensure_future(native.server.stop())
+    await wait_until(
+        lambda: any(each.is_going_away for each in native.server.connections),
+        "the first clients are notified",
+    )
+    received = [each for each in native.server.connections if each.is_going_away]
     assert len(received) == LEAVING_MAX
 
     received[0].abort()
-    await until(lambda: received[0] not in world.server.connections)
-    assert sum(each.is_going_away for each in world.server.connections) == LEAVING_MAX
-    for peer in world.peers:
+    await wait_until(
+        lambda: received[0] not in native.server.connections, "the connection is closed"
+    )
+    assert sum(each.is_going_away for each in native.server.connections) == LEAVING_MAX
+    for peer in native.peers:
         peer.close()
     await stopping
 
 
-async def test_a_stop_ends_though_a_client_does_not_go(world: World) -> None:
-    world.node.peers = cast("PeerNodes", Company())
-    peer = await world.connect()
+async def test_stop_finishes_although_a_client_stays(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_STEP_S", 0.01)
+    monkeypatch.setattr(server, "_LEAVING_S_MAX", 3_600)
+    native.node.peers = cast("PeerNodes", ReachablePeers())
+    peer = await native.connect()
 
-    await world.server.stop()
+    await native.server.stop()
 
     await peer.receive(wire.GOING, 0)
     assert await peer.receives_eof()
 
 
-async def test_clients_that_are_too_many_are_told_once_where_there_are_fewer(world: World) -> None:
-    peers = [await world.connect() for _ in range(2)]
+async def test_rebalancing_notifies_each_client_once(native: NativeHarness) -> None:
+    peers = [await native.connect() for _ in range(2)]
 
-    world.server.spread_clients(["10.0.0.7:8300"] * 2)
-    world.server.spread_clients(["10.0.0.7:8300"] * 2)
+    native.server.spread_clients(["10.0.0.7:8300"] * 2)
+    native.server.spread_clients(["10.0.0.7:8300"] * 2)
 
     received = [wire.decode_text(await peer.receive(wire.GOING, 0)) for peer in peers]
     assert received == ["10.0.0.7:8300"] * 2
     assert all([await peer.register("orders", "o-1") for peer in peers])
 
 
-async def test_no_more_clients_are_sent_away_while_as_many_are_still_leaving(world: World) -> None:
+async def test_rebalancing_waits_for_clients_that_are_still_moving(native: NativeHarness) -> None:
     for _ in range(3):
-        await world.connect()
+        await native.connect()
 
-    def received() -> int:
-        return sum(each.is_going_away for each in world.server.connections)
+    def moving() -> int:
+        return sum(each.is_going_away for each in native.server.connections)
 
     for _ in range(3):
-        world.server.spread_clients(["10.0.0.7:8300"])
-    assert received() == 1
+        native.server.spread_clients(["10.0.0.7:8300"])
+    assert moving() == 1
 
-    next(each for each in world.server.connections if each.is_going_away).abort()
-    await until(lambda: len(world.server.connections) == 2)
-    world.server.spread_clients(["10.0.0.7:8300"])
-    assert received() == 1
+    next(each for each in native.server.connections if each.is_going_away).abort()
+    await wait_until(lambda: len(native.server.connections) == 2, "the connection is closed")
+    native.server.spread_clients(["10.0.0.7:8300"])
+    assert moving() == 1
 
 
-async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(world: World) -> None:
-    before = await world.connect()
-    world.node.files.max = 0
+async def test_client_over_the_file_limit_gets_overloaded(native: NativeHarness) -> None:
+    before = await native.connect()
+    native.node.files.max = 0
 
-    late, silent = [await world.connect(hello=False) for _ in range(2)]
+    late, silent = [await native.connect(hello=False) for _ in range(2)]
     late.send_frame(wire.HELLO, 1, wire.Hello(1, "a test", ""))
-    await world.idle()
-    await world.advance(1, look=True)
+    await native.idle()
+    await native.advance(1, check_idle=True)
 
     for peer in (late, silent):
         fault = wire.decode_fault(await peer.receive(wire.FAULT, 0))
@@ -155,94 +172,105 @@ async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(wo
     assert await before.register("orders", "o-1") == 1
 
 
-async def test_another_node_is_let_in_when_no_file_is_left_for_clients(world: World) -> None:
-    world.node.peers = cast("PeerNodes", Company())
-    world.node.files.max = 0
+async def test_peer_is_accepted_over_the_file_limit(native: NativeHarness) -> None:
+    native.node.peers = cast("PeerNodes", ReachablePeers())
+    native.node.files.max = 0
 
-    peer = await world.connect(hello=False)
+    peer = await native.connect(hello=False)
     peer.send_frame(BOOTSTRAP, 1)
 
-    assert await peer.receive(BOOTSTRAP_RESPONSE, 1) == b"a beginning"
+    assert await peer.receive(BOOTSTRAP_RESPONSE, 1) == b"bootstrap"
 
 
-async def test_a_client_is_answered_between_the_news_and_the_end(world: World) -> None:
-    peer = await world.connect()
+async def test_requests_are_served_after_going(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_GOING_S", 3_600)
+    peer = await native.connect()
 
-    stopping = asyncio.ensure_future(world.server.stop())
+    stopping = asyncio.ensure_future(native.server.stop())
     await peer.receive(wire.GOING, 0)
 
     assert await peer.register("orders", "o-1") == 1
+    peer.close()
     await stopping
 
 
-async def test_a_stop_is_over_as_soon_as_everybody_has_left(world: World) -> None:
-    peer = await world.connect()
+async def test_stop_finishes_when_the_last_client_leaves(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_GOING_S", 3_600)
+    peer = await native.connect()
 
-    stopping = asyncio.ensure_future(world.server.stop())
+    stopping = asyncio.ensure_future(native.server.stop())
     await peer.receive(wire.GOING, 0)
     peer.close()
 
-    async with asyncio.timeout(5):
-        await stopping
-    assert world.server.connections == []
+    await stopping
+    assert native.server.connections == []
 
 
-async def test_a_stop_does_not_wait_for_a_client_that_does_not_read(world: World) -> None:
-    other = await world.connect()
+async def test_stop_does_not_wait_for_a_stalled_client(native: NativeHarness) -> None:
+    other = await native.connect()
     await fill(other, 2_000)
-    peer = await world.connect(receive_bytes=4_096)
+    peer = await native.connect(receive_bytes=4_096)
     peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
-    await until(lambda: any(c.is_slow for c in world.server.connections))
+    await wait_until(
+        lambda: any(c.is_slow for c in native.server.connections), "the send buffer is full"
+    )
 
-    async with asyncio.timeout(5):
-        await world.server.stop()
+    await native.server.stop()
 
-    await until(lambda: not world.server.connections)
+    await wait_until(lambda: not native.server.connections, "all connections are closed")
 
 
-async def test_a_stop_suspects_nobody_and_ends_no_session(world: World) -> None:
-    patient, hasty = await world.connect(), await world.connect()
-    await patient.attach("patient", grace_ms=2_000)
-    await patient.register("orders", "o-1", "patient")
-    await hasty.attach("hasty", grace_ms=0)
-    await hasty.register("orders", "o-2", "hasty")
+async def test_stop_leaves_sessions_and_instances_unchanged(native: NativeHarness) -> None:
+    graceful, abrupt = await native.connect(), await native.connect()
+    await graceful.attach("graceful", grace_ms=2_000)
+    await graceful.register("orders", "o-1", "graceful")
+    await abrupt.attach("abrupt", grace_ms=0)
+    await abrupt.register("orders", "o-2", "abrupt")
 
-    await world.server.stop()
-    await world.idle()
+    await native.server.stop()
+    await native.idle()
 
-    assert not world.record("orders", "o-1").suspect
-    assert not world.record("orders", "o-2").suspect
-    assert len(world.node.catalog.sessions) == 2
+    assert not native.record("orders", "o-1").suspect
+    assert not native.record("orders", "o-2").suspect
+    assert len(native.node.catalog.sessions) == 2
 
 
 @pytest.mark.parametrize(
     "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-async def test_a_silent_client_is_noticed_by_the_api_itself() -> None:
-    async with opened() as world:
-        peer = await world.connect()
-        world.now_ns += 3_000_000_000
+async def test_listener_pings_an_idle_client() -> None:
+    async with native_harness() as native:
+        peer = await native.connect()
+        native.now_ns += 3_000_000_000
 
         assert await peer.receive(wire.PING, 0) == b""
 
 
-async def test_a_loop_that_stood_still_closes_nobody(world: World) -> None:
-    peer = await world.connect()
-    await asyncio.sleep(0.1)
-    world.now_ns += int(10e9)
+async def test_idle_check_after_a_blocked_loop_closes_nothing(
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = await native.connect()
+    peer.is_polite = True
+    monkeypatch.setattr(server, "pause", check_started := Mock(wraps=server.pause))
+    native.now_ns += int(10e9)
 
-    time.sleep(1.8)  # the next look is late, and what clients said meanwhile may lie unread
-    await asyncio.sleep(0.2)
+    # The blocked loop is the input. It makes the next check late, with frames possibly unread.
+    time.sleep(1.8 * server._IDLE_CHECK_S)
+    await wait_until(lambda: check_started.called, "the idle check runs")
 
-    assert len(world.server.connections) == 1
+    assert len(native.server.connections) == 1
     await peer.fence()
 
 
 @pytest.mark.parametrize("event", ["close", "abort", "idle check"])
 async def test_many_connections_are_handled_a_few_at_a_time(
-    world: World, event: str, monkeypatch: pytest.MonkeyPatch
+    native: NativeHarness, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peers, done = [await world.connect() for _ in range(40)], list[int]()
+    peers, done = [await native.connect() for _ in range(40)], list[int]()
 
     def step(*_: object, **__: object) -> None:
         work(TIME_SLICE_S / 4)
@@ -255,14 +283,16 @@ async def test_many_connections_are_handled_a_few_at_a_time(
         for peer in peers:
             getattr(peer, event)()
 
-    all_done = asyncio.gather(until(lambda: len(done) >= len(peers)))
+    all_done = asyncio.gather(
+        wait_until(lambda: len(done) >= len(peers), "all connections are handled")
+    )
     assert await most_per_iteration(all_done, done) <= 15
 
 
 async def test_idle_check_does_not_wait_behind_bulk_work(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    native: NativeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peers, checked = [await world.connect() for _ in range(8)], set[NativeConnection]()
+    peers, checked = [await native.connect() for _ in range(8)], set[NativeConnection]()
     backlog = list[Callback]()
     defer = Scheduler.defer
 
@@ -280,7 +310,7 @@ async def test_idle_check_does_not_wait_behind_bulk_work(
         with monkeypatch.context() as patch:
             patch.setattr(Scheduler, "defer", hold_bulk)
             patch.setattr(NativeConnection, "check_idle", check_idle)
-            await until(lambda: len(checked) == len(peers))
+            await wait_until(lambda: len(checked) == len(peers), "all connections are checked")
     finally:
         for callback in backlog:
             scheduler().defer(callback)

@@ -2,8 +2,9 @@
 
 import contextlib
 
+from tests.support.native_harness import NativeHarness
 from tests.support.native_peer import refusal
-from tests.unit.server.api.native.world import World, until
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
@@ -13,13 +14,13 @@ from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 
 
-def usable(world: World) -> list[str]:
-    records = world.node.catalog.service("orders") or {}
+def usable(native: NativeHarness) -> list[str]:
+    records = native.node.catalog.service("orders") or {}
     return sorted(r.instance.id for r in resolvable(records.values()) if not r.suspect)
 
 
-async def test_a_session_must_have_a_lease_and_a_grace_within_it(world: World) -> None:
-    peer = await world.connect()
+async def test_invalid_ttl_or_grace_is_rejected(native: NativeHarness) -> None:
+    peer = await native.connect()
 
     for ttl_ms, grace_ms, field in [
         (0, 0, "grace"),
@@ -30,21 +31,21 @@ async def test_a_session_must_have_a_lease_and_a_grace_within_it(world: World) -
     ]:
         frame_id = peer.request(wire.ATTACH, wire.AttachSession("s", ttl_ms, grace_ms))
         assert (await peer.fault(frame_id)).field == field
-    assert world.node.revision == 0
+    assert native.node.revision == 0
 
 
-async def test_a_session_has_a_name_that_is_neither_empty_nor_long_nor_a_lease_s(
-    world: World,
+async def test_invalid_session_name_is_rejected(
+    native: NativeHarness,
 ) -> None:
-    peer = await world.connect()
+    peer = await native.connect()
 
     for session in ("", "s" * (SESSION_CHARS_MAX + 1), "lease:orders/o-1"):
         frame_id = peer.request(wire.ATTACH, wire.AttachSession(session, 1_000, 0))
         assert (await peer.fault(frame_id)).field == "session"
 
 
-async def test_a_connection_holds_one_session(world: World) -> None:
-    peer = await world.connect()
+async def test_connection_holds_at_most_one_session(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("mine")
 
     frame_id = peer.request(wire.ATTACH, wire.AttachSession("another", 1_000, 0))
@@ -52,10 +53,10 @@ async def test_a_connection_holds_one_session(world: World) -> None:
     assert (await peer.fault(frame_id)).field == "session"
 
 
-async def test_a_second_session_is_refused_while_the_first_is_being_attached(
-    world: World,
+async def test_second_attach_is_rejected_while_the_first_is_pending(
+    native: NativeHarness,
 ) -> None:
-    peer = await world.connect()
+    peer = await native.connect()
 
     peer.send_frame(wire.ATTACH, 7, wire.AttachSession("mine", 1_000, 0))
     peer.send_frame(wire.ATTACH, 8, wire.AttachSession("another", 1_000, 0))
@@ -64,66 +65,66 @@ async def test_a_second_session_is_refused_while_the_first_is_being_attached(
     await peer.receive(wire.OUTCOMES, 7)
 
 
-async def test_a_session_attached_again_on_its_connection_has_the_new_lease(world: World) -> None:
-    peer = await world.connect()
+async def test_reattaching_replaces_the_lease(native: NativeHarness) -> None:
+    peer = await native.connect()
     first = await peer.attach("s", ttl_ms=3_000)
     await peer.register("orders", "o-1", "s")
 
     assert await peer.attach("s", ttl_ms=9_000) > first
 
-    await world.advance(8)
-    assert usable(world) == ["o-1"]
-    await world.advance(1)
-    assert usable(world) == []
+    await native.advance(8)
+    assert usable(native) == ["o-1"]
+    await native.advance(1)
+    assert usable(native) == []
 
 
-async def test_registering_in_the_session_of_another_connection_is_rejected(world: World) -> None:
-    owner, other_client = await world.connect(), await world.connect()
+async def test_registering_in_a_foreign_session_is_rejected(native: NativeHarness) -> None:
+    owner, other_client = await native.connect(), await native.connect()
     await owner.attach("mine")
 
     request = other_client.request(wire.WRITE, [Register(ORDERS, "mine")])
 
     fault = await other_client.fault(request)
     assert (fault.code, fault.field) == ("invalid", "session")
-    assert world.find("orders", "o-1") is None
+    assert native.find("orders", "o-1") is None
 
 
-async def test_detaching_the_session_of_another_connection_is_rejected(world: World) -> None:
-    owner, other_client = await world.connect(), await world.connect()
+async def test_detaching_a_foreign_session_is_rejected(native: NativeHarness) -> None:
+    owner, other_client = await native.connect(), await native.connect()
     await owner.attach("mine")
     await owner.register("orders", "o-1", "mine")
 
     request = other_client.request(wire.DETACH, "mine")
 
     assert (await other_client.fault(request)).field == "session"
-    assert usable(world) == ["o-1"]
+    assert usable(native) == ["o-1"]
 
 
-async def test_instance_without_a_session_outlives_its_connection(world: World) -> None:
-    peer = await world.connect()
+async def test_instance_without_a_session_outlives_its_connection(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.register("orders", "o-1")
 
     peer.close()
-    await until(lambda: not world.server.connections)
-    await world.advance(3_600)
+    await wait_until(lambda: not native.server.connections, "the connection is closed")
+    await native.advance(3_600)
 
-    assert usable(world) == ["o-1"]
+    assert usable(native) == ["o-1"]
 
 
-async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
-    peer = await world.connect()
+async def test_detach_deregisters_immediately(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s")
     await peer.register("orders", "o-1", "s")
 
     frame_id = peer.request(wire.DETACH, "s")
 
     await peer.receive(wire.OUTCOMES, frame_id)
-    assert world.find("orders", "o-1") is None
-    assert len(world.node.sessions) == 0
+    assert native.find("orders", "o-1") is None
+    assert len(native.node.sessions) == 0
 
 
-async def test_a_connection_may_attach_another_session_after_a_detach(world: World) -> None:
-    peer = await world.connect()
+async def test_connection_can_attach_again_after_detach(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("first")
     await peer.receive(wire.OUTCOMES, peer.request(wire.DETACH, "first"))
 
@@ -132,33 +133,33 @@ async def test_a_connection_may_attach_another_session_after_a_detach(world: Wor
     await peer.register("orders", "o-1", "second")
 
 
-async def test_a_broken_connection_is_suspect_at_once_and_gone_after_its_grace(
-    world: World,
+async def test_broken_connection_is_suspect_until_its_grace_ends(
+    native: NativeHarness,
 ) -> None:
-    peer, other = await world.connect(), await world.connect()
+    peer, other = await native.connect(), await native.connect()
     await peer.attach("s", grace_ms=2_000)
     await peer.register("orders", "o-1", "s")
     await other.register("orders", "o-2")
 
     peer.abort()
-    await until(lambda: world.record("orders", "o-1").suspect)
+    await wait_until(lambda: native.record("orders", "o-1").suspect, "the instance is suspect")
     assert [r.instance.id for r in (await other.resolve("orders")).records] == ["o-2"]
 
-    await world.advance(1.9)
-    assert world.record("orders", "o-1").suspect
-    await world.advance(0.1)
-    assert world.find("orders", "o-1") is None
+    await native.advance(1.9)
+    assert native.record("orders", "o-1").suspect
+    await native.advance(0.1)
+    assert native.find("orders", "o-1") is None
 
 
-async def test_the_last_instance_of_a_service_is_resolved_while_it_is_suspect(
-    world: World,
+async def test_last_instance_is_resolved_while_suspect(
+    native: NativeHarness,
 ) -> None:
-    peer, other = await world.connect(), await world.connect()
+    peer, other = await native.connect(), await native.connect()
     await peer.attach("s", grace_ms=2_000)
     await peer.register("orders", "o-1", "s")
 
     peer.abort()
-    await until(lambda: world.record("orders", "o-1").suspect)
+    await wait_until(lambda: native.record("orders", "o-1").suspect, "the instance is suspect")
 
     records = (await other.resolve("orders")).records
     assert [(r.instance.id, r.suspect, r.why) for r in records] == [
@@ -166,34 +167,34 @@ async def test_the_last_instance_of_a_service_is_resolved_while_it_is_suspect(
     ]
 
 
-async def test_without_a_grace_a_broken_connection_is_gone_at_once(world: World) -> None:
-    peer = await world.connect()
+async def test_broken_connection_without_grace_deregisters(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s", grace_ms=0)
     await peer.register("orders", "o-1", "s")
 
     peer.abort()
 
-    await until(lambda: world.find("orders", "o-1") is None)
-    assert world.now_ns == 0
+    await wait_until(lambda: native.find("orders", "o-1") is None, "the instance is removed")
+    assert native.now_ns == 0
 
 
-async def test_a_session_that_attaches_within_its_grace_was_never_gone(world: World) -> None:
-    peer, again = await world.connect(), await world.connect()
+async def test_reattaching_within_grace_keeps_the_instance(native: NativeHarness) -> None:
+    peer, again = await native.connect(), await native.connect()
     await peer.attach("s", grace_ms=2_000)
     incarnation = await peer.register("orders", "o-1", "s")
     peer.abort()
-    await until(lambda: world.record("orders", "o-1").suspect)
-    await world.advance(1.9)
+    await wait_until(lambda: native.record("orders", "o-1").suspect, "the instance is suspect")
+    await native.advance(1.9)
 
     await again.attach("s", grace_ms=2_000)
-    await world.advance(1)
+    await native.advance(1)
 
-    record = world.record("orders", "o-1")
+    record = native.record("orders", "o-1")
     assert (record.suspect, record.why, record.instance.incarnation) == (False, "", incarnation)
 
 
-async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
-    old, new = await world.connect(), await world.connect()
+async def test_attach_returns_the_instances_of_the_session(native: NativeHarness) -> None:
+    old, new = await native.connect(), await native.connect()
     await old.attach("s")
     incarnation = await old.register("orders", "o-1", "s")
     await old.register("orders", "o-2")
@@ -202,11 +203,11 @@ async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     attached = wire.decode_attached(await new.receive(wire.OUTCOMES, request))
 
     assert attached.holds == [wire.Holding("orders", "o-1", incarnation)]
-    assert attached.revision == world.node.revision
+    assert attached.revision == native.node.revision
 
 
-async def test_a_session_moves_to_the_connection_that_attached_it_last(world: World) -> None:
-    old, new = await world.connect(), await world.connect()
+async def test_session_moves_to_the_last_connection_that_attaches(native: NativeHarness) -> None:
+    old, new = await native.connect(), await native.connect()
     await old.attach("s")
     await old.register("orders", "o-1", "s")
 
@@ -218,30 +219,30 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
     request = old.request(wire.DETACH, "s")
     assert (await old.fault(request)).field == "session"
     old.abort()
-    await until(lambda: world.node.clients.connections == 1)
-    await world.idle()
-    assert not world.record("orders", "o-1").suspect
+    await wait_until(lambda: native.node.clients.connections == 1, "the old connection is closed")
+    await native.idle()
+    assert not native.record("orders", "o-1").suspect
 
 
-async def test_client_is_notified_of_a_moved_session_after_a_bulk_registration(
-    world: World,
+async def test_moved_session_is_reported_after_a_bulk_registration(
+    native: NativeHarness,
 ) -> None:
-    peer = await world.connect()
+    peer = await native.connect()
     batch = [Register(Instance("bulk", f"b-{number}", "10.0.0.9", 80)) for number in range(50)]
     await peer.receive(wire.OUTCOMES, peer.request(wire.WRITE, batch))
     await peer.attach("s")
 
-    await world.features.registry.write([Attach("s", "another-node", 9_000, 2_000)])
-    await world.advance(1)
+    await native.features.registry.write([Attach("s", "another-node", 9_000, 2_000)])
+    await native.advance(1)
 
     assert wire.decode_text(await peer.receive(wire.MOVED, 0)) == "s"
-    assert world.node.sessions.find("s") is None
+    assert native.node.sessions.find("s") is None
 
 
-async def test_superseded_session_is_notified_and_cannot_change_the_instance(
-    world: World,
+async def test_superseded_session_is_notified_and_cannot_write(
+    native: NativeHarness,
 ) -> None:
-    old, new = await world.connect(), await world.connect()
+    old, new = await native.connect(), await native.connect()
     await old.attach("older")
     first = await old.register("orders", "o-1", "older")
     await new.attach("newer")
@@ -253,126 +254,127 @@ async def test_superseded_session_is_notified_and_cannot_change_the_instance(
     request = old.request(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
     assert (await old.fault(request)).code == "superseded"
     old.abort()
-    await until(lambda: world.node.clients.connections == 1)
-    await world.advance(8)
-    record = world.record("orders", "o-1")
+    await wait_until(lambda: native.node.clients.connections == 1, "the old connection is closed")
+    await native.advance(8)
+    record = native.record("orders", "o-1")
     assert (record.health, record.suspect, record.session) == ("passing", False, "newer")
 
 
 async def test_takeover_from_another_address_drops_the_old_checks(
-    world: World,
+    native: NativeHarness,
 ) -> None:
-    old, new = await world.connect(), await world.connect()
+    old, new = await native.connect(), await native.connect()
     await old.attach("older")
     await new.attach("newer")
     check = Check("page", kind="http", target="http://10.0.0.1:8080/")
     await old.write(RegisterChecked(Register(ORDERS, "older"), (check,)))
-    assert world.record("orders", "o-1").health == "critical"
+    assert native.record("orders", "o-1").health == "critical"
 
     await new.write(Register(Instance("orders", "o-1", "10.0.0.1", 8081), "newer"))
 
-    assert world.record("orders", "o-1").health == "passing"
-    assert world.node.catalog.checks.own(("orders", "o-1")) == ()
+    assert native.record("orders", "o-1").health == "passing"
+    assert native.node.catalog.checks.own(("orders", "o-1")) == ()
 
 
-async def test_a_connection_that_breaks_while_it_attaches_leaves_nothing_behind(
-    world: World,
+async def test_disconnect_during_attach_leaves_no_session(
+    native: NativeHarness,
 ) -> None:
-    peer = await world.connect()
-    world.gate.hold()
+    peer = await native.connect()
+    native.gate.hold()
 
     peer.send_frame(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 2_000))
     peer.send_frame(wire.WRITE, 8, [Register(ORDERS, "s")])
     await peer.fence()
     peer.close()
-    await until(lambda: not world.server.connections)
-    world.gate.release()
-    await until(lambda: world.find("orders", "o-1") is not None)
+    await wait_until(lambda: not native.server.connections, "the connection is closed")
+    native.gate.release()
+    await wait_until(lambda: native.find("orders", "o-1") is not None, "the instance is registered")
 
-    await world.advance(1.9)
-    assert world.record("orders", "o-1").suspect
-    await world.advance(0.1)
-    assert world.find("orders", "o-1") is None
-    assert len(world.node.catalog.sessions) == len(world.node.sessions) == 0
+    await native.advance(1.9)
+    assert native.record("orders", "o-1").suspect
+    await native.advance(0.1)
+    assert native.find("orders", "o-1") is None
+    assert len(native.node.catalog.sessions) == len(native.node.sessions) == 0
 
 
-async def test_a_silent_session_is_pinged_and_expires_after_its_lease(world: World) -> None:
-    peer = await world.connect()
+async def test_silent_session_is_pinged_and_then_expires(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s", ttl_ms=9_000)
     await peer.register("orders", "o-1", "s")
 
-    await world.advance(3)
+    await native.advance(3)
     await peer.receive(wire.PING, 0)
-    await world.advance(3)
+    await native.advance(3)
     await peer.receive(wire.PING, 0)
-    await world.advance(2.9)
-    assert usable(world) == ["o-1"]
-    await world.advance(0.1)
+    await native.advance(2.9)
+    assert usable(native) == ["o-1"]
+    await native.advance(0.1)
 
-    assert world.find("orders", "o-1") is None
+    assert native.find("orders", "o-1") is None
 
 
-async def test_a_silent_session_is_judged_by_its_lease_alone(world: World) -> None:
-    peer = await world.connect()
+async def test_idle_check_spares_a_connection_with_a_lease(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s", ttl_ms=60_000)
     await peer.register("orders", "o-1", "s")
 
     for _ in range(59):
-        await world.advance(1, look=True)
+        await native.advance(1, check_idle=True)
 
-    assert usable(world) == ["o-1"]
-    assert len(world.server.connections) == 1
+    assert usable(native) == ["o-1"]
+    assert len(native.server.connections) == 1
 
 
-async def test_any_frame_renews_a_session(world: World) -> None:
-    peer = await world.connect()
+async def test_any_frame_renews_the_session(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s", ttl_ms=9_000)
     await peer.register("orders", "o-1", "s")
 
     for _ in range(5):
-        await world.advance(8)
+        await native.advance(8)
         await peer.fence()
 
-    await world.advance(8)
-    assert usable(world) == ["o-1"]
+    await native.advance(8)
+    assert usable(native) == ["o-1"]
 
 
-async def test_a_client_that_answers_pings_keeps_its_session_without_a_timer(
-    world: World,
+async def test_responding_to_pings_keeps_the_session(
+    native: NativeHarness,
 ) -> None:
-    peer = await world.connect()
+    peer = await native.connect()
     await peer.attach("s", ttl_ms=9_000)
     await peer.register("orders", "o-1", "s")
 
     for _ in range(10):
-        await world.advance(3, look=True)
-        last_contact = world.connection.last_contact_ns
+        await native.advance(3, check_idle=True)
+        last_contact = native.connection.last_contact_ns
         kind, ping_id, _ = await peer.frame()
         assert kind == wire.PING
         peer.send_frame(wire.PONG, ping_id)
-        await until(
-            lambda last_contact=last_contact: world.connection.last_contact_ns > last_contact
-        )  # type: ignore[misc]
+        await wait_until(
+            lambda last_contact=last_contact: native.connection.last_contact_ns > last_contact,
+            "the server has read the PONG",
+        )
         while (await peer.fence()) != []:
             pass
 
-    assert usable(world) == ["o-1"]
+    assert usable(native) == ["o-1"]
 
 
-async def test_silent_client_is_notified_of_session_expiry_and_disconnected(world: World) -> None:
-    peer = await world.connect()
+async def test_expired_session_gets_a_fault_and_is_disconnected(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s", ttl_ms=9_000)
 
-    await world.advance(3)
-    await world.advance(6)
+    await native.advance(3)
+    await native.advance(6)
 
     assert (await peer.frame())[0] == wire.PING
     assert (await peer.fault(0)).code == "unknown-session"
     assert await peer.receives_eof()
 
 
-async def test_a_registration_for_a_session_that_ended_is_refused(world: World) -> None:
-    peer = await world.connect()
+async def test_registration_in_an_ended_session_is_refused(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.attach("s")
 
     peer.send_frame(wire.DETACH, 7, "s")
@@ -383,27 +385,27 @@ async def test_a_registration_for_a_session_that_ended_is_refused(world: World) 
     assert refused.code == "unknown-session"
 
 
-async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
-    world: World,
+async def test_idle_connection_without_session_is_pinged_and_closed(
+    native: NativeHarness,
 ) -> None:
-    silent, without_handshake = await world.connect(), await world.connect(hello=False)
+    silent, without_handshake = await native.connect(), await native.connect(hello=False)
 
-    await world.advance(2.6, look=True)
+    await native.advance(2.6, check_idle=True)
     await silent.receive(wire.PING, 0)
-    await world.advance(5, look=True)
+    await native.advance(5, check_idle=True)
 
     for peer in (silent, without_handshake):
         with contextlib.suppress(ConnectionResetError):
             assert await peer.receives_eof()
 
 
-async def test_a_connection_that_answers_is_never_closed_for_silence(world: World) -> None:
-    peer = await world.connect()
+async def test_connection_that_responds_to_pings_stays_open(native: NativeHarness) -> None:
+    peer = await native.connect()
 
     for _ in range(10):
-        await world.advance(4, look=True)
+        await native.advance(4, check_idle=True)
         assert (await peer.frame())[0] == wire.PING
         peer.send_frame(wire.PONG, 0)
         await peer.fence()
 
-    assert len(world.server.connections) == 1
+    assert len(native.server.connections) == 1

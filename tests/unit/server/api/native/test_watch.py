@@ -1,12 +1,16 @@
 """A watch delivers a snapshot, followed by every change exactly once and in order."""
 
+from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import Peer
-from tests.unit.server.api.native.world import World, opened, until
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
 from waypost._server.catalog.history import History
 from waypost._server.registry.observers import BOOKMARK_NS
 from waypost.model import Change, Instance
+
+CONFIRMATION_MS = 1_000
+"""A drain's deadline in real time, which a watcher can meet even on a busy machine."""
 
 
 def change_summary(changes: wire.Changes) -> list[tuple[str, str]]:
@@ -17,22 +21,22 @@ async def watch(peer: Peer, service: str = "orders", since: int = 0) -> int:
     return peer.request(wire.WATCH, wire.Watch(service, since))
 
 
-async def test_a_watch_begins_with_everything_drained_and_suspect_ones_too(world: World) -> None:
-    peer, provider = await world.connect(), await world.connect()
+async def test_snapshot_includes_unusable_and_suspect_instances(native: NativeHarness) -> None:
+    peer, provider = await native.connect(), await native.connect()
     await provider.attach("s")
     await provider.register("orders", "o-1", "s")
     await peer.register("orders", "o-2", weight=0)
     provider.abort()
-    await until(lambda: world.record("orders", "o-1").suspect)
+    await wait_until(lambda: native.record("orders", "o-1").suspect, "the instance is suspect")
 
     snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, await watch(peer)))
 
     assert {r.instance.id: r.suspect for r in snapshot.records} == {"o-1": True, "o-2": False}
-    assert snapshot.revision == world.node.revision
+    assert snapshot.revision == native.node.revision
 
 
-async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
-    peer = await world.connect()
+async def test_large_snapshot_is_split_by_count(native: NativeHarness) -> None:
+    peer = await native.connect()
     count = 2 * wire.RECORDS_PER_SNAPSHOT_MAX + 1
     instances = [Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(count)]
     for at in range(0, count, 1_000):
@@ -49,8 +53,8 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     assert {r.instance.id for each in parts for r in each.records} == {i.id for i in instances}
 
 
-async def test_snapshot_of_large_instances_is_split_by_size(world: World) -> None:
-    peer, tags = await world.connect(), tuple(str(n) * 1_000 for n in range(30))
+async def test_snapshot_of_large_instances_is_split_by_size(native: NativeHarness) -> None:
+    peer, tags = await native.connect(), tuple(str(n) * 1_000 for n in range(30))
     for number in range(25):
         await peer.register("orders", f"o-{number}", tags=tags)
 
@@ -60,8 +64,8 @@ async def test_snapshot_of_large_instances_is_split_by_size(world: World) -> Non
     assert [(len(each.records), each.more) for each in parts] == [(21, True), (4, False)]
 
 
-async def test_changes_during_a_chunked_snapshot_are_sent_after_it(world: World) -> None:
-    peer = await world.connect()
+async def test_changes_during_a_chunked_snapshot_are_sent_after_it(native: NativeHarness) -> None:
+    peer = await native.connect()
     for part in range(6):
         ids = (f"o-{part}-{n}" for n in range(wire.RECORDS_PER_SNAPSHOT_MAX))
         await peer.write(*(Register(Instance("orders", each, "10.0.0.1", 80)) for each in ids))
@@ -76,8 +80,8 @@ async def test_changes_during_a_chunked_snapshot_are_sent_after_it(world: World)
     assert change_summary(wire.decode_changes(frames[7][2])) == [("down", "o-5-0")]
 
 
-async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> None:
-    peer, other = await world.connect(), await world.connect()
+async def test_watch_sends_every_change_once_and_in_order(native: NativeHarness) -> None:
+    peer, other = await native.connect(), await native.connect()
     watching = await watch(peer)
     await peer.receive(wire.SNAPSHOT, watching)
 
@@ -94,8 +98,8 @@ async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> Non
     assert received[2].record.why == "deregistered"
 
 
-async def test_the_changes_of_one_write_come_together(world: World) -> None:
-    peer, other = await world.connect(), await world.connect()
+async def test_changes_of_one_write_share_a_frame(native: NativeHarness) -> None:
+    peer, other = await native.connect(), await native.connect()
     watching = await watch(peer)
     await peer.receive(wire.SNAPSHOT, watching)
 
@@ -106,8 +110,8 @@ async def test_the_changes_of_one_write_come_together(world: World) -> None:
     assert change_summary(changes) == [("up", f"o-{n}") for n in range(100)]
 
 
-async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) -> None:
-    peer = await world.connect()
+async def test_empty_service_name_watches_all_services(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.register("orders", "o-1")
     watching = await watch(peer, "")
 
@@ -119,15 +123,15 @@ async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) ->
     assert sorted(frames) == [(wire.OUTCOMES, frame_id), (wire.CHANGES, watching)]
 
 
-async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
-    peer = await world.connect()
+async def test_invalid_service_name_is_rejected(native: NativeHarness) -> None:
+    peer = await native.connect()
 
     assert (await peer.fault(await watch(peer, "No\nName"))).field == "service"
-    assert len(world.node.observers.watches) == 0
+    assert len(native.node.observers.watches) == 0
 
 
-async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None:
-    peer, other = await world.connect(), await world.connect()
+async def test_unknown_service_can_be_watched(native: NativeHarness) -> None:
+    peer, other = await native.connect(), await native.connect()
     watching = await watch(peer)
 
     assert wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching)).records == []
@@ -136,8 +140,8 @@ async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None
     assert change_summary(changes) == [("up", "o-1")]
 
 
-async def test_a_watch_resumes_after_the_revision_that_it_names(world: World) -> None:
-    peer = await world.connect()
+async def test_watch_resumes_after_the_given_revision(native: NativeHarness) -> None:
+    peer = await native.connect()
     for n in range(5):
         await peer.register("orders", f"o-{n}")
 
@@ -147,8 +151,8 @@ async def test_a_watch_resumes_after_the_revision_that_it_names(world: World) ->
     assert changes.revision == 5
 
 
-async def test_a_resumed_watch_is_told_the_latest_of_each_instance_only(world: World) -> None:
-    peer = await world.connect()
+async def test_resumed_watch_gets_only_the_latest_of_each_instance(native: NativeHarness) -> None:
+    peer = await native.connect()
     for n in range(5):
         await peer.register("orders", "o-1", version=str(n))
     await peer.register("orders", "o-2")
@@ -160,8 +164,8 @@ async def test_a_resumed_watch_is_told_the_latest_of_each_instance_only(world: W
     assert changes.changes[0].record.instance.version == "4"
 
 
-async def test_a_resumed_watch_that_missed_nothing_is_told_so(world: World) -> None:
-    peer = await world.connect()
+async def test_up_to_date_cursor_gets_a_bookmark(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.register("orders", "o-1")
     await peer.register("invoices", "i-1")
 
@@ -170,9 +174,9 @@ async def test_a_resumed_watch_that_missed_nothing_is_told_so(world: World) -> N
     assert wire.decode_number(body) == 2
 
 
-async def test_a_watch_from_before_the_history_begins_with_a_snapshot_again() -> None:
-    async with opened(History(changes_max=3)) as world:
-        peer = await world.connect()
+async def test_cursor_older_than_the_history_gets_a_snapshot() -> None:
+    async with native_harness(History(changes_max=3)) as native:
+        peer = await native.connect()
         for n in range(10):
             await peer.register("orders", f"o-{n}")
 
@@ -183,8 +187,8 @@ async def test_a_watch_from_before_the_history_begins_with_a_snapshot_again() ->
         assert (await peer.receive(wire.CHANGES, await watch(peer, since=7))) != b""
 
 
-async def test_a_watch_from_a_revision_to_come_begins_with_a_snapshot(world: World) -> None:
-    peer = await world.connect()
+async def test_future_cursor_gets_a_snapshot(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.register("orders", "o-1")
 
     snapshot = wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, await watch(peer, since=99)))
@@ -192,19 +196,19 @@ async def test_a_watch_from_a_revision_to_come_begins_with_a_snapshot(world: Wor
     assert (snapshot.revision, len(snapshot.records)) == (1, 1)
 
 
-async def test_the_id_of_an_open_watch_cannot_be_watched_with(world: World) -> None:
-    peer = await world.connect()
+async def test_id_of_an_open_watch_cannot_be_reused(native: NativeHarness) -> None:
+    peer = await native.connect()
     peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await peer.receive(wire.SNAPSHOT, 7)
 
     peer.send_frame(wire.WATCH, 7, wire.Watch("invoices"))
 
     assert (await peer.fault(7)).field == "id"
-    assert len(world.node.observers.watches) == 1
+    assert len(native.node.observers.watches) == 1
 
 
-async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: World) -> None:
-    peer = await world.connect()
+async def test_unwatch_ends_the_events_without_a_response(native: NativeHarness) -> None:
+    peer = await native.connect()
     peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await peer.receive(wire.SNAPSHOT, 7)
 
@@ -217,19 +221,19 @@ async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: Worl
     await peer.receive(wire.SNAPSHOT, 7)
 
 
-async def test_an_idle_watch_is_told_how_far_it_is_up_to_date(world: World) -> None:
-    peer, other = await world.connect(), await world.connect()
+async def test_idle_watch_gets_a_bookmark(native: NativeHarness) -> None:
+    peer, other = await native.connect(), await native.connect()
     watching = await watch(peer)
     await peer.receive(wire.SNAPSHOT, watching)
     await other.register("invoices", "i-1")
 
-    await world.advance(BOOKMARK_NS / 1e9)
+    await native.advance(BOOKMARK_NS / 1e9)
 
     assert wire.decode_number(await peer.receive(wire.BOOKMARK, watching)) == 1
 
 
-async def test_one_connection_has_many_watches_each_with_its_own_events(world: World) -> None:
-    peer, other = await world.connect(), await world.connect()
+async def test_watches_on_one_connection_get_their_own_events(native: NativeHarness) -> None:
+    peer, other = await native.connect(), await native.connect()
     for n in range(1_000):
         peer.send_frame(wire.WATCH, 10_000 + n, wire.Watch(f"service-{n}"))
     for n in range(1_000):
@@ -244,8 +248,8 @@ async def test_one_connection_has_many_watches_each_with_its_own_events(world: W
         assert [c.record.instance.service for c in changes.changes] == [f"service-{n}"]
 
 
-async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> None:
-    peer = await world.connect()
+async def test_watches_per_connection_are_limited(native: NativeHarness) -> None:
+    peer = await native.connect()
     for n in range(wire.WATCHES_PER_CONNECTION_MAX + 1):
         peer.send_frame(wire.WATCH, 1_000 + n, wire.Watch("orders"))
     for n in range(wire.WATCHES_PER_CONNECTION_MAX):
@@ -260,8 +264,8 @@ async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> No
 # The drain barrier
 
 
-async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) -> None:
-    peer, first, second = [await world.connect() for _ in range(3)]
+async def test_drain_waits_for_every_watcher_to_confirm(native: NativeHarness) -> None:
+    peer, first, second = [await native.connect() for _ in range(3)]
     await peer.register("orders", "o-1")
     for watcher, service in ((first, "orders"), (second, "")):
         watcher.send_frame(wire.WATCH, 7, wire.Watch(service))
@@ -269,7 +273,7 @@ async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) 
 
     frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
     for watcher in (first, second):
-        assert await peer.fence() == []  # not yet
+        assert await peer.fence() == []  # The drain is still waiting.
         changes = wire.decode_changes(await watcher.receive(wire.CHANGES, 7))
         assert changes.changes[0].record.health == "draining"
         watcher.send_frame(wire.SEEN, 7, changes.revision)
@@ -280,24 +284,24 @@ async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) 
     assert (await peer.resolve("orders")).records == []
 
 
-async def test_a_drain_tells_how_many_have_not_confirmed_by_its_deadline(world: World) -> None:
-    peer, watcher = await world.connect(), await world.connect()
+async def test_drain_counts_unconfirmed_watchers_at_its_deadline(native: NativeHarness) -> None:
+    peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     watcher.send_frame(wire.WATCH, 8, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)
     await watcher.receive(wire.SNAPSHOT, 8)
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 50))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
     await watcher.receive(wire.CHANGES, 7)
     watcher.send_frame(wire.SEEN, 7, 2)
 
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 2, 1)
-    assert world.record("orders", "o-1").health == "draining"
+    assert native.record("orders", "o-1").health == "draining"
 
 
-async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> None:
-    peer = await world.connect()
+async def test_drain_without_watchers_does_not_wait(native: NativeHarness) -> None:
+    peer = await native.connect()
     await peer.register("orders", "o-1")
 
     frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
@@ -305,8 +309,10 @@ async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> Non
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 0, 0)
 
 
-async def test_confirming_an_unsent_revision_does_not_complete_a_drain(world: World) -> None:
-    peer, watcher = await world.connect(), await world.connect()
+async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
+    native: NativeHarness,
+) -> None:
+    peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)
@@ -319,8 +325,8 @@ async def test_confirming_an_unsent_revision_does_not_complete_a_drain(world: Wo
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
-async def test_a_watcher_that_breaks_holds_up_no_drain(world: World) -> None:
-    peer, watcher = await world.connect(), await world.connect()
+async def test_disconnected_watcher_does_not_delay_a_drain(native: NativeHarness) -> None:
+    peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)

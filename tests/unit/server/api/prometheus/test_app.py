@@ -1,27 +1,30 @@
+"""Tests for Prometheus HTTP service discovery."""
+
 import asyncio
 from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
+from tests.unit.server.api.direct import count_iterations
 
 
-async def groups(server: Mounted, query: str = "") -> list[dict[str, Any]]:
+async def groups(server: LocalServer, query: str = "") -> list[dict[str, Any]]:
     response = await server.request(f"/prometheus/sd{query}")
     assert response.headers["content-type"] == "application/json"
     return response.json()  # type: ignore[no-any-return]
 
 
-async def ids(server: Mounted, query: str = "") -> list[str]:
+async def ids(server: LocalServer, query: str = "") -> list[str]:
     return [group["labels"]["__meta_waypost_id"] for group in await groups(server, query)]
 
 
-async def test_nothing_registered_is_an_empty_list_and_no_error(server: Mounted) -> None:
+async def test_empty_registry_is_an_empty_list(server: LocalServer) -> None:
     assert (await server.request("/prometheus/sd")).content == b"[]"
     assert await groups(server, "?service=orders") == []
 
 
-async def test_an_instance_is_a_target_with_all_that_is_known_of_it(server: Mounted) -> None:
+async def test_instance_is_a_target_with_all_labels(server: LocalServer) -> None:
     await server.register(
         "team-a/orders",
         "o-1",
@@ -55,7 +58,7 @@ async def test_an_instance_is_a_target_with_all_that_is_known_of_it(server: Moun
     ]
 
 
-async def test_a_port_named_metrics_is_the_one_to_scrape(server: Mounted) -> None:
+async def test_port_named_metrics_is_scraped(server: LocalServer) -> None:
     await server.register("orders", "o-1", ports={"metrics": 9100})
     await server.register("orders", "o-2", host="::1", ports={"metrics": 9100})
 
@@ -65,7 +68,7 @@ async def test_a_port_named_metrics_is_the_one_to_scrape(server: Mounted) -> Non
     ]
 
 
-async def test_the_ill_are_listed_too_unless_health_asks_for_less(server: Mounted) -> None:
+async def test_unhealthy_instances_are_listed_unless_filtered(server: LocalServer) -> None:
     await server.register("orders", "a")
     await server.register("orders", "b", health="critical")
     await server.register("orders", "c", health="draining")
@@ -75,7 +78,7 @@ async def test_the_ill_are_listed_too_unless_health_asks_for_less(server: Mounte
     assert await ids(server, "?health=critical") == ["b"]
 
 
-async def test_every_condition_must_hold_and_services_may_be_several(server: Mounted) -> None:
+async def test_all_filters_apply_and_services_may_repeat(server: LocalServer) -> None:
     await server.register("orders", "a", zone="z1", tags=("x", "y"), meta={"k": "v"}, version="1")
     await server.register("orders", "b", zone="z2", tags=("x",))
     await server.register("billing", "c", zone="z1")
@@ -103,7 +106,7 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
     ],
 )
 async def test_invalid_request_is_rejected_with_a_reason(
-    server: Mounted, method: str, path: str, status: int, message: str
+    server: LocalServer, method: str, path: str, status: int, message: str
 ) -> None:
     response = await server.request(path, status, method=method)
 
@@ -111,31 +114,23 @@ async def test_invalid_request_is_rejected_with_a_reason(
     assert response.headers["content-type"].startswith("text/plain")
 
 
-async def test_a_head_has_the_headers_and_no_body(server: Mounted) -> None:
+async def test_head_returns_headers_without_a_body(server: LocalServer) -> None:
     response = await server.request("/prometheus/sd", method="HEAD")
 
     assert response.headers["content-type"] == "application/json"
     assert response.content == b""
 
 
-async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
+async def test_long_list_yields_to_the_event_loop(server: LocalServer) -> None:
     await asyncio.gather(*(server.register("orders", f"o-{n}") for n in range(1_000)))
-    turns = 0
 
-    async def other() -> None:
-        nonlocal turns
-        while True:
-            await asyncio.sleep(0)
-            turns += 1
+    targets, iterations = await count_iterations(server, "/prometheus/sd")
 
-    task = asyncio.create_task(groups(server))
-    counting = asyncio.create_task(other())
-    assert len(await task) == 1_000
-    counting.cancel()
-    assert turns > 5
+    assert len(targets) == 1_000
+    assert iterations >= 500
 
 
-async def test_a_api_that_is_left_out_answers_nothing() -> None:
-    async with mounted(without=("prometheus",)) as world:
-        response = await world.request("/prometheus/sd", 501)
+async def test_disabled_api_gets_501() -> None:
+    async with running_server(without=("prometheus",)) as server:
+        response = await server.request("/prometheus/sd", 501)
         assert "--without prometheus" in response.text

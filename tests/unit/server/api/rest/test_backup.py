@@ -1,8 +1,11 @@
+"""Tests for downloading a snapshot over HTTP."""
+
 import asyncio
 
 import pytest
 
-from tests.unit.server.api.rest.world import World, until
+from tests.support.waiting import wait_until
+from tests.unit.server.api.rest.harness import RestHarness
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of, read_snapshot_info
 from waypost._protocol.commands import Command, Register
@@ -13,26 +16,26 @@ from waypost.model import Instance
 PATH = "/api/v1/snapshot"
 
 
-async def fill(world: World, count: int) -> None:
-    """Records that take about 600 bytes each."""
+async def fill(rest: RestHarness, count: int) -> None:
+    """Register instances of about 600 bytes each."""
     for start in range(0, count, 500):
         some: list[Command] = [
             Register(Instance("web", f"w{n}", "10.0.0.1", 80, meta={"k": "x" * 500}))
             for n in range(start, min(start + 500, count))
         ]
-        await world.registry.write(some)
+        await rest.registry.write(some)
 
 
-async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
-    world: World, tmp_path: object
+async def test_snapshot_has_the_state_at_the_time_of_the_request(
+    rest: RestHarness, tmp_path: object
 ) -> None:
-    await fill(world, 2_000)
-    before = digest(world.node.catalog)
-    async with world.client.stream("GET", PATH) as response:
-        await fill(world, 3_000)  # while it is under way
+    await fill(rest, 2_000)
+    before = digest(rest.node.catalog)
+    async with rest.client.stream("GET", PATH) as response:
+        await fill(rest, 3_000)  # The download is in progress.
         content = b"".join([chunk async for chunk in response.aiter_bytes()])
 
-    assert digest(world.node.catalog) != before
+    assert digest(rest.node.catalog) != before
     file = f"{tmp_path}/a.snap"
     with open(file, "wb") as out:
         out.write(content)
@@ -43,34 +46,35 @@ async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
     assert digest(load(chunks_of(disk, "a.snap"))) == before
 
 
-async def test_only_so_many_are_read_at_once_and_one_whose_reader_left_ends(world: World) -> None:
-    await fill(world, 20_000)  # more than the sockets between hold
-    readers = [asyncio.open_connection(world.host, world.port) for _ in range(BACKUPS_MAX)]
+async def test_concurrent_snapshots_are_limited_and_freed_on_disconnect(rest: RestHarness) -> None:
+    await fill(rest, 20_000)  # The snapshot must not fit into the socket buffers.
+    readers = [asyncio.open_connection(rest.host, rest.port) for _ in range(BACKUPS_MAX)]
     writers = [writer for _, writer in await asyncio.gather(*readers)]
     for writer in writers:
         writer.write(b"GET %b HTTP/1.1\r\nhost: x\r\n\r\n" % PATH.encode())
 
     async def is_refused() -> bool:
-        return (await world.client.get(PATH, headers={"connection": "close"})).status_code == 503
+        return (await rest.client.get(PATH, headers={"connection": "close"})).status_code == 503
 
-    async with asyncio.timeout(10):
-        while not await is_refused():
-            await asyncio.sleep(0.01)
+    async def is_accepted() -> bool:
+        return not await is_refused()
+
+    await wait_until(is_refused, "all snapshot slots are in use")
     for writer in writers:
         writer.close()
 
-    async with asyncio.timeout(10):
-        while await is_refused():
-            await asyncio.sleep(0.01)
-    await until(lambda: not world.node.catalog.services.captures)
+    await wait_until(is_accepted, "a snapshot slot is free")
+    await wait_until(
+        lambda: not rest.node.catalog.services.captures, "the catalog has released its captures"
+    )
 
 
 @pytest.mark.parametrize("consistency", ["default", "linearizable"])
-async def test_both_consistencies_are_known(world: World, consistency: str) -> None:
-    response = await world.request("GET", f"{PATH}?consistency={consistency}", 200)
+async def test_valid_consistency_is_accepted(rest: RestHarness, consistency: str) -> None:
+    response = await rest.request("GET", f"{PATH}?consistency={consistency}", 200)
 
     assert response.headers["content-type"] == "application/vnd.waypost.snapshot"
 
 
-async def test_any_other_is_refused(world: World) -> None:
-    await world.get(f"{PATH}?consistency=sometimes", 400)
+async def test_invalid_consistency_gets_400(rest: RestHarness) -> None:
+    await rest.get(f"{PATH}?consistency=sometimes", 400)

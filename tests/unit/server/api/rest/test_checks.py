@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.rest.world import World, of
+from tests.unit.server.api.rest.harness import RestHarness, path_of
+from waypost._server.features.checks.runner import CheckRunner
 
-WEB_1 = of("web") + "/instances/web-1"
+WEB_1 = path_of("web") + "/instances/web-1"
 HTTP = {
     "kind": "http",
     "target": "http://127.1.0.1:8080/health",
@@ -18,11 +19,17 @@ HTTP = {
 }
 
 
-async def test_a_check_is_put_shown_listed_reported_and_dropped(world: World) -> None:
-    await world.register("web", "web-1", node="m-1")
+@pytest.fixture(autouse=True)
+def _no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the results of probes from overwriting the status and output that the tests expect."""
+    monkeypatch.setattr(CheckRunner, "start", lambda _: None)
 
-    put = await world.put(f"{WEB_1}/checks/page", HTTP, 200)
-    shown = await world.get(f"{WEB_1}/checks/page")
+
+async def test_check_is_put_read_listed_reported_and_deleted(rest: RestHarness) -> None:
+    await rest.register("web", "web-1", node="m-1")
+
+    put = await rest.put(f"{WEB_1}/checks/page", HTTP, 200)
+    shown = await rest.get(f"{WEB_1}/checks/page")
 
     assert shown.pop("since_ms") > 0
     assert shown == {
@@ -43,28 +50,28 @@ async def test_a_check_is_put_shown_listed_reported_and_dropped(world: World) ->
         "output": "",
         "revision": put["revision"],
     }
-    (instance,) = (await world.get(of("web") + "?health=any"))["instances"]
+    (instance,) = (await rest.get(path_of("web") + "?health=any"))["instances"]
     assert (instance["health"], instance["why"], instance["node"]) == (
         "critical",
         "check 'page' is critical",
         "m-1",
     )
-    await world.post(f"{WEB_1}/checks/page/report", {"status": "passing", "output": "fine"}, 200)
-    listed = await world.get(f"{WEB_1}/checks")
+    await rest.post(f"{WEB_1}/checks/page/report", {"status": "passing", "output": "fine"}, 200)
+    listed = await rest.get(f"{WEB_1}/checks")
     assert [(each["status"], each["output"]) for each in listed["checks"]] == [("passing", "fine")]
-    await world.put(f"{WEB_1}/checks/page", {**HTTP, "status": "critical"}, 200)
-    assert (await world.get(f"{WEB_1}/checks/page"))["status"] == "passing", "it is known"
-    await world.delete(f"{WEB_1}/checks/page", 200)
-    assert (await world.get(f"{WEB_1}/checks"))["checks"] == []
+    await rest.put(f"{WEB_1}/checks/page", {**HTTP, "status": "critical"}, 200)
+    assert (await rest.get(f"{WEB_1}/checks/page"))["status"] == "passing", "the status is retained"
+    await rest.delete(f"{WEB_1}/checks/page", 200)
+    assert (await rest.get(f"{WEB_1}/checks"))["checks"] == []
 
 
-async def test_a_check_in_a_namespace_has_a_path_as_well(world: World) -> None:
-    await world.register("team-a/web", "web-1")
-    path = of("team-a/web") + "/instances/web-1/checks/c"
+async def test_check_of_namespaced_service_is_addressable(rest: RestHarness) -> None:
+    await rest.register("team-a/web", "web-1")
+    path = path_of("team-a/web") + "/instances/web-1/checks/c"
 
-    await world.put(path, {"kind": "manual", "status": "warning"}, 200)
+    await rest.put(path, {"kind": "manual", "status": "warning"}, 200)
 
-    assert (await world.get(path))["status"] == "warning"
+    assert (await rest.get(path))["status"] == "warning"
 
 
 @pytest.mark.parametrize(
@@ -79,44 +86,44 @@ async def test_a_check_in_a_namespace_has_a_path_as_well(world: World) -> None:
     ],
 )
 async def test_invalid_check_is_rejected_with_the_field_name(
-    world: World, body: Any, field: str
+    rest: RestHarness, body: Any, field: str
 ) -> None:
-    await world.register("web", "web-1")
-    problem = await world.put(f"{WEB_1}/checks/c", body, 400)
+    await rest.register("web", "web-1")
+    problem = await rest.put(f"{WEB_1}/checks/c", body, 400)
     assert problem["field"] == field
 
 
-async def test_unknown_instance_or_check_gets_404(world: World) -> None:
-    await world.put(f"{WEB_1}/checks/c", HTTP, 404)
-    await world.register("web", "web-1")
+async def test_unknown_instance_or_check_gets_404(rest: RestHarness) -> None:
+    await rest.put(f"{WEB_1}/checks/c", HTTP, 404)
+    await rest.register("web", "web-1")
     for method, path in (("GET", "checks/c"), ("DELETE", "checks/c")):
-        problem = (await world.request(method, f"{WEB_1}/{path}", 404)).json()
+        problem = (await rest.request(method, f"{WEB_1}/{path}", 404)).json()
         assert problem["code"] == "unknown-check"
-    problem = await world.post(f"{WEB_1}/checks/c/report", {"status": "passing"}, 404)
+    problem = await rest.post(f"{WEB_1}/checks/c/report", {"status": "passing"}, 404)
     assert problem["code"] == "unknown-check"
 
 
-async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
-    world: World,
+async def test_registration_replaces_checks_only_if_it_lists_them(
+    rest: RestHarness,
 ) -> None:
     own = {**HTTP, "id": "page"}
     body = {"host": "127.1.0.1", "port": 8080}
-    await world.put(WEB_1, {**body, "checks": [own, {"id": "told", "kind": "manual"}]}, 201)
+    await rest.put(WEB_1, {**body, "checks": [own, {"id": "push", "kind": "manual"}]}, 201)
 
-    listed = (await world.get(f"{WEB_1}/checks"))["checks"]
+    listed = (await rest.get(f"{WEB_1}/checks"))["checks"]
     assert [(each["id"], each["status"]) for each in listed] == [
         ("page", "critical"),
-        ("told", "critical"),
+        ("push", "critical"),
     ]
-    await world.put(WEB_1, {**body, "weight": 2}, 200)
-    assert len((await world.get(f"{WEB_1}/checks"))["checks"]) == 2, "nothing was said of them"
-    await world.put(WEB_1, {**body, "checks": [own]}, 200)
-    assert [each["id"] for each in (await world.get(f"{WEB_1}/checks"))["checks"]] == ["page"]
+    await rest.put(WEB_1, {**body, "weight": 2}, 200)
+    assert len((await rest.get(f"{WEB_1}/checks"))["checks"]) == 2, "the checks are retained"
+    await rest.put(WEB_1, {**body, "checks": [own]}, 200)
+    assert [each["id"] for each in (await rest.get(f"{WEB_1}/checks"))["checks"]] == ["page"]
 
     item = {"op": "register", "service": "web", "id": "web-1", **body, "checks": []}
-    await world.post("/api/v1/batch", {"items": [item]}, 200)
-    assert (await world.get(f"{WEB_1}/checks"))["checks"] == []
-    (instance,) = (await world.get(of("web")))["instances"]
+    await rest.post("/api/v1/batch", {"items": [item]}, 200)
+    assert (await rest.get(f"{WEB_1}/checks"))["checks"] == []
+    (instance,) = (await rest.get(path_of("web")))["instances"]
     assert instance["health"] == "passing"
 
 
@@ -129,11 +136,11 @@ async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
         ([{"id": str(n), "kind": "manual"} for n in range(65)], "checks"),
     ],
 )
-async def test_a_registration_with_wrong_checks_registers_nothing(
-    world: World, checks: list[Any], field: str
+async def test_registration_with_invalid_checks_registers_nothing(
+    rest: RestHarness, checks: list[Any], field: str
 ) -> None:
     body = {"host": "127.1.0.1", "port": 8080, "checks": checks}
-    assert (await world.put(WEB_1, body, 400))["field"] == field
+    assert (await rest.put(WEB_1, body, 400))["field"] == field
     item = {"op": "register", "service": "web", "id": "web-1", **body}
-    await world.post("/api/v1/batch", {"items": [item]}, 400)
-    await world.get(f"{WEB_1}/checks", 404)
+    await rest.post("/api/v1/batch", {"items": [item]}, 400)
+    await rest.get(f"{WEB_1}/checks", 404)

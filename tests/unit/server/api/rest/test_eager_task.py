@@ -24,7 +24,7 @@ async def start(work: Coroutine[Any, Any, None]) -> tuple[EagerTask, "asyncio.Fu
     return task, ended
 
 
-async def test_coroutine_that_never_waits_ends_at_once_in_its_own_context() -> None:
+async def test_synchronous_coroutine_ends_inline_in_its_own_context() -> None:
     async def work() -> None:
         assert NAME.get() == ""
         NAME.set("inner")
@@ -59,7 +59,7 @@ async def test_cancel_raises_inside_the_coroutine(*, is_waiting: bool) -> None:
     async def work() -> None:
         async with asyncio.timeout(60):
             while True:
-                await asyncio.sleep(60 if is_waiting else 0)
+                await (asyncio.Event().wait() if is_waiting else asyncio.sleep(0))
 
     task, ended = await start(work())
     task.cancel()
@@ -75,7 +75,7 @@ async def test_task_that_starts_inside_another_task_runs_later() -> None:
     assert await ended is None
 
 
-async def test_failed_coroutine_is_freed_without_the_garbage_collector() -> None:
+async def test_failed_coroutine_is_freed_without_garbage_collection() -> None:
     async def work(held: asyncio.Event) -> None:
         raise KeyError(held)
 

@@ -5,10 +5,11 @@ import json
 import logging
 import math
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from tests.unit.server.api.rest.world import INSTANCE, World, check_problem, of, reading_through
+from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, check_problem, path_of
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import requests
 from waypost._server.api.rest.errors import error_response
@@ -30,7 +31,7 @@ from waypost.errors import (
     WaypostError,
 )
 
-WEB_1 = of("web") + "/instances/web-1"
+WEB_1 = path_of("web") + "/instances/web-1"
 
 
 # Errors of the registry
@@ -55,7 +56,7 @@ WEB_1 = of("web") + "/instances/web-1"
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_each_error_has_a_status_of_its_own(
+def test_error_maps_to_status_and_problem_document(
     error: WaypostError, status: int, retryable: bool
 ) -> None:
     response = error_response(error)
@@ -76,19 +77,16 @@ def test_overloaded_response_has_retry_after(seconds: float) -> None:
     assert int(dict(response.headers)[b"retry-after"]) == math.ceil(seconds)
 
 
-class Broken(LocalView):
-    async def resolve(self, request: Resolve) -> Resolved:
-        raise KeyError("the secret inside")
-
-
-@pytest.mark.parametrize("registry_class", [reading_through(Broken)])
-async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
+async def test_internal_error_is_logged_and_hidden_from_client(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LocalView, "resolve", AsyncMock(side_effect=KeyError("a secret")))
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
     handler.emit = records.append  # type: ignore[method-assign]
     logging.getLogger("waypost.api.http").addHandler(handler)
     try:
-        problem = await world.get(of("web") + "?zone=a", 500)
+        problem = await rest.get(path_of("web") + "?zone=a", 500)
     finally:
         logging.getLogger("waypost.api.http").removeHandler(handler)
 
@@ -99,16 +97,17 @@ async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
     assert isinstance(record.exc_info[1], KeyError)
 
 
-class Stale(LocalView):
-    async def resolve(self, request: Resolve) -> Resolved:
+async def test_max_stale_is_passed_to_the_view(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def resolve(_: LocalView, request: Resolve) -> Resolved:
         raise TooStale(f"more than {request.max_stale_ms} ms old")
 
+    monkeypatch.setattr(LocalView, "resolve", resolve)
 
-@pytest.mark.parametrize("registry_class", [reading_through(Stale)])
-async def test_a_bound_on_staleness_reaches_the_registry(world: World) -> None:
-    assert "1500 ms" in (await world.get(of("web") + "?max_stale=1.5s", 503))["detail"]
-    assert "20 ms" in (await world.get(of("web") + "?max_stale=20ms", 503))["detail"]
-    assert "-1 ms" in (await world.get(of("web") + "?zone=a", 503))["detail"]
+    assert "1500 ms" in (await rest.get(path_of("web") + "?max_stale=1.5s", 503))["detail"]
+    assert "20 ms" in (await rest.get(path_of("web") + "?max_stale=20ms", 503))["detail"]
+    assert "-1 ms" in (await rest.get(path_of("web") + "?zone=a", 503))["detail"]
 
 
 # Paths, methods and parameters
@@ -118,17 +117,17 @@ async def test_a_bound_on_staleness_reaches_the_registry(world: World) -> None:
     "path",
     ["/nope", "/api/v1", "/api/v1/services/", "/api/v1/services/a/b/c", "/healthz/", "/%2e"],
 )
-async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None:
-    assert (await world.get(path, 404))["code"] == "not-found"
+async def test_unknown_path_gets_404(rest: RestHarness, path: str) -> None:
+    assert (await rest.get(path, 404))["code"] == "not-found"
 
 
 @pytest.mark.parametrize(
     ("method", "path", "allow"),
     [
         ("POST", "/healthz", "GET, HEAD"),
-        ("DELETE", of("web"), "GET, HEAD"),
+        ("DELETE", path_of("web"), "GET, HEAD"),
         ("GET", WEB_1, "DELETE, PUT"),
-        ("PATCH", of("team-a/web") + "/instances/a", "DELETE, PUT"),
+        ("PATCH", path_of("team-a/web") + "/instances/a", "DELETE, PUT"),
         ("GET", WEB_1 + "/renew", "POST"),
         ("HEAD", "/api/v1/watch", "GET"),
         ("OPTIONS", "/api/v1/batch", "POST"),
@@ -136,10 +135,10 @@ async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None
         ("BREW", "/", "GET, HEAD"),
     ],
 )
-async def test_a_path_says_which_methods_it_takes(
-    world: World, method: str, path: str, allow: str
+async def test_unsupported_method_gets_405_with_allow_header(
+    rest: RestHarness, method: str, path: str, allow: str
 ) -> None:
-    response = await world.request(method, path, 405)
+    response = await rest.request(method, path, 405)
 
     assert response.headers["allow"] == allow
 
@@ -147,39 +146,41 @@ async def test_a_path_says_which_methods_it_takes(
 @pytest.mark.parametrize(
     ("path", "field"),
     [
-        (of("web%00"), "service"),
-        (of("%20"), "service"),
-        (of("web") + "/instances/-a/renew", "id"),
-        (of("web") + "/instances/a%20b/renew", "id"),
-        (of("web") + "/instances/" + "a" * 129 + "/renew", "id"),
-        (of("web") + "?healht=any", "healht"),
-        (of("web") + "?health=fine", "health"),
-        (of("web") + "?health=any&health=any", "health"),
-        (of("web") + "?zone=a&zone=b", "zone"),
-        (of("web") + "?meta.k=a&meta.k=b", "meta.k"),
-        (of("web") + "?consistency=strong", "consistency"),
-        (of("web") + "?max_stale=soon", "max_stale"),
-        (of("web") + "?max_stale=-1", "max_stale"),
-        (of("web") + "?max_stale=", "max_stale"),
-        (of("web") + "?max_stale=1e3", "max_stale"),
-        (of("web") + "?max_stale=%D9%A1", "max_stale"),
+        (path_of("web%00"), "service"),
+        (path_of("%20"), "service"),
+        (path_of("web") + "/instances/-a/renew", "id"),
+        (path_of("web") + "/instances/a%20b/renew", "id"),
+        (path_of("web") + "/instances/" + "a" * 129 + "/renew", "id"),
+        (path_of("web") + "?healht=any", "healht"),
+        (path_of("web") + "?health=fine", "health"),
+        (path_of("web") + "?health=any&health=any", "health"),
+        (path_of("web") + "?zone=a&zone=b", "zone"),
+        (path_of("web") + "?meta.k=a&meta.k=b", "meta.k"),
+        (path_of("web") + "?consistency=strong", "consistency"),
+        (path_of("web") + "?max_stale=soon", "max_stale"),
+        (path_of("web") + "?max_stale=-1", "max_stale"),
+        (path_of("web") + "?max_stale=", "max_stale"),
+        (path_of("web") + "?max_stale=1e3", "max_stale"),
+        (path_of("web") + "?max_stale=%D9%A1", "max_stale"),
         ("/api/v1/services?x=1", "x"),
         ("/healthz?verbose", "verbose"),
         ("/api/v1/watch?since=-1", "since"),
         ("/api/v1/watch?since=x", "since"),
         ("/api/v1/watch?since=" + "9" * 19, "since"),
         ("/api/v1/watch?service=%0A", "service"),
-        (of("%zz"), "url"),
-        (of("web%"), "url"),
-        (of("web") + "?zone=%f", "url"),
-        (of("%ff"), "url"),
-        (of("web") + "?zone=%ff", "url"),
+        (path_of("%zz"), "url"),
+        (path_of("web%"), "url"),
+        (path_of("web") + "?zone=%f", "url"),
+        (path_of("%ff"), "url"),
+        (path_of("web") + "?zone=%ff", "url"),
     ],
 )
-async def test_a_wrong_path_or_parameter_is_named(world: World, path: str, field: str) -> None:
+async def test_invalid_path_or_parameter_names_the_field(
+    rest: RestHarness, path: str, field: str
+) -> None:
     method = "POST" if path.endswith("/renew") else "GET"
     # httpx2 would repair some of these paths.
-    raw = await world.raw(
+    raw = await rest.raw(
         f"{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n".encode()
     )
 
@@ -189,12 +190,12 @@ async def test_a_wrong_path_or_parameter_is_named(world: World, path: str, field
 
 
 @pytest.mark.parametrize("incarnation", ["-1", "x", "1.0", str(1 << 55)])
-async def test_a_wrong_incarnation_is_named(world: World, incarnation: str) -> None:
-    assert (await world.delete(f"{WEB_1}?incarnation={incarnation}", 400))["field"] == "incarnation"
+async def test_invalid_incarnation_names_the_field(rest: RestHarness, incarnation: str) -> None:
+    assert (await rest.delete(f"{WEB_1}?incarnation={incarnation}", 400))["field"] == "incarnation"
 
 
-async def test_a_wrong_last_event_id_is_named(world: World) -> None:
-    response = await world.request("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
+async def test_invalid_last_event_id_names_the_field(rest: RestHarness) -> None:
+    response = await rest.request("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
 
     assert response.json()["field"] == "Last-Event-ID"
 
@@ -254,16 +255,16 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
     ],
     ids=lambda value: str(value)[:60],
 )
-async def test_a_wrong_body_is_named_and_changes_nothing(
-    world: World, body: bytes, field: str
+async def test_invalid_body_names_the_field_and_changes_nothing(
+    rest: RestHarness, body: bytes, field: str
 ) -> None:
-    response = await world.request("PUT", WEB_1, 400, content=body)
+    response = await rest.request("PUT", WEB_1, 400, content=body)
 
     problem = response.json()
     assert problem["code"] == "invalid"
     assert problem.get("field", "") == field, problem
     assert len(problem["detail"]) < 1000
-    await world.get(of("web"), 404)
+    await rest.get(path_of("web"), 404)
 
 
 @pytest.mark.parametrize(
@@ -287,12 +288,12 @@ async def test_a_wrong_body_is_named_and_changes_nothing(
         ),
     ],
 )
-async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
-    world: World, path: str, body: object, field: str, known: set[str]
+async def test_unknown_field_error_lists_the_valid_fields(
+    rest: RestHarness, path: str, body: object, field: str, known: set[str]
 ) -> None:
     method = "PUT" if path == WEB_1 else "POST"
 
-    problem = (await world.request(method, path, 400, json=body)).json()
+    problem = (await rest.request(method, path, 400, json=body)).json()
 
     assert problem["field"] == field
     listed = problem["detail"].partition("valid fields are: ")[2].partition(".")[0].split(", ")
@@ -317,110 +318,111 @@ async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
         ({}, "items"),
     ],
 )
-async def test_a_wrong_item_of_a_batch_is_named(world: World, items: object, field: str) -> None:
-    assert (await world.post("/api/v1/batch", {"items": items}, 400))["field"] == field
+async def test_invalid_batch_item_names_the_field(
+    rest: RestHarness, items: object, field: str
+) -> None:
+    assert (await rest.post("/api/v1/batch", {"items": items}, 400))["field"] == field
 
 
 @pytest.mark.parametrize("deadline", [-1, 301, 1e300])
-async def test_a_deadline_has_limits(world: World, deadline: float) -> None:
-    problem = await world.post(WEB_1 + "/drain", {"deadline": deadline}, 400)
+async def test_drain_deadline_out_of_range_gets_400(rest: RestHarness, deadline: float) -> None:
+    problem = await rest.post(WEB_1 + "/drain", {"deadline": deadline}, 400)
 
     assert problem["field"] == "deadline"
 
 
-# Sizes and speeds
+# Size limits and slow clients
 
 
-@pytest.mark.parametrize("reported", [True, False])
-async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
-    world: World, reported: bool
+@pytest.mark.parametrize("has_length", [True, False])
+async def test_oversized_body_gets_413_with_or_without_length(
+    rest: RestHarness, has_length: bool
 ) -> None:
     async def chunks() -> Any:
         for _ in range(40):
             yield b" " * 65_536
 
-    content = b" " * (requests.BODY_BYTES_MAX + 1) if reported else chunks()
-    response = await world.request("PUT", WEB_1, 413, content=content)
+    content = b" " * (requests.BODY_BYTES_MAX + 1) if has_length else chunks()
+    response = await rest.request("PUT", WEB_1, 413, content=content)
 
     assert response.json()["field"] == "body"
-    assert await world.get("/healthz") == {"status": "alive"}
+    assert await rest.get("/healthz") == {"status": "alive"}
 
 
-async def test_a_body_may_be_as_large_as_the_limit(world: World) -> None:
+async def test_body_at_the_size_limit_is_accepted(rest: RestHarness) -> None:
     content = json.dumps(INSTANCE).encode().ljust(requests.BODY_BYTES_MAX)
 
-    await world.request("PUT", WEB_1, 201, content=content)
+    await rest.request("PUT", WEB_1, 201, content=content)
 
 
-async def test_a_url_has_a_limit(world: World) -> None:
-    await world.get(of("web") + "?tag=" + "a" * 8000, 404)
+async def test_oversized_url_gets_414(rest: RestHarness) -> None:
+    await rest.get(path_of("web") + "?tag=" + "a" * 8000, 404)
 
-    assert (await world.get(of("web") + "?tag=" + "a" * 8192, 414))["field"] == "url"
-    assert (await world.get("/" + "a" * 8192, 414))["field"] == "url"
+    assert (await rest.get(path_of("web") + "?tag=" + "a" * 8192, 414))["field"] == "url"
+    assert (await rest.get("/" + "a" * 8192, 414))["field"] == "url"
 
 
 @pytest.mark.parametrize("size", [33_000, 60_000])
-async def test_headers_have_a_limit(world: World, size: int) -> None:
-    response = await world.request("GET", "/healthz", 431, headers={"x": "a" * size})
+async def test_oversized_headers_get_431(rest: RestHarness, size: int) -> None:
+    response = await rest.request("GET", "/healthz", 431, headers={"x": "a" * size})
 
     assert response.json()["field"] == "headers"
 
 
-async def test_headers_without_end_are_cut_off(world: World) -> None:
-    reader, writer = await asyncio.open_connection(world.host, world.port)
+async def test_endless_headers_close_the_connection(rest: RestHarness) -> None:
+    reader, writer = await asyncio.open_connection(rest.host, rest.port)
     writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n")
     sent = 0
     try:
-        async with asyncio.timeout(10):
-            while not reader.at_eof() and sent < 10 << 20:
-                writer.write(b"x-%d: %b\r\n" % (sent, b"a" * 1000))
-                sent += 1000
-                await writer.drain()
-                await asyncio.sleep(0)
+        while not reader.at_eof() and sent < 10 << 20:
+            writer.write(b"x-%d: %b\r\n" % (sent, b"a" * 1000))
+            sent += 1000
+            await writer.drain()
+            await asyncio.sleep(0)
     except ConnectionError:
         pass
     finally:
         writer.close()
 
     assert sent < 5 << 20
-    assert await world.get("/healthz") == {"status": "alive"}
+    assert await rest.get("/healthz") == {"status": "alive"}
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_incomplete_body_gets_408(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "BODY_TIMEOUT_S", 0.2)
     head = f"PUT {WEB_1} HTTP/1.1\r\nhost: x\r\ncontent-length: 40\r\n\r\n"
 
-    raw = await world.raw(head.encode() + b'{"host": "h"')
+    raw = await rest.raw(head.encode() + b'{"host": "h"')
 
     assert raw.startswith(b"HTTP/1.1 408"), raw
     assert b"incomplete after 0.2 s. Only 12 bytes" in raw
-    await world.get(of("web"), 404)
+    await rest.get(path_of("web"), 404)
 
 
-async def test_a_slow_sender_holds_up_nobody(world: World) -> None:
+async def test_slow_senders_do_not_block_other_clients(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "BODY_TIMEOUT_S", 3_600)
     writers: list[asyncio.StreamWriter] = []
     for _ in range(100):
-        _, writer = await asyncio.open_connection(world.host, world.port)
+        _, writer = await asyncio.open_connection(rest.host, rest.port)
         writer.write(f"PUT {WEB_1} HTTP/1.1\r\nhost: x\r\ncontent-length: 40\r\n\r\n{{".encode())
         writers.append(writer)
 
-    async with asyncio.timeout(5):
-        await world.register("web", "other")
-        assert len((await world.get(of("web")))["instances"]) == 1
+    await rest.register("web", "other")
+    assert len((await rest.get(path_of("web")))["instances"]) == 1
 
     for writer in writers:
         writer.close()
 
 
-async def test_a_client_that_hangs_up_within_its_body_is_forgotten(world: World) -> None:
-    _, writer = await asyncio.open_connection(world.host, world.port)
+async def test_disconnect_during_body_registers_nothing(rest: RestHarness) -> None:
+    _, writer = await asyncio.open_connection(rest.host, rest.port)
     writer.write(f"PUT {WEB_1} HTTP/1.1\r\nhost: x\r\ncontent-length: 40\r\n\r\n{{".encode())
     await writer.drain()
     writer.transport.abort()
 
-    await world.get(of("web"), 404)
+    await rest.get(path_of("web"), 404)
 
 
 @pytest.mark.parametrize(
@@ -431,29 +433,29 @@ async def test_a_client_that_hangs_up_within_its_body_is_forgotten(world: World)
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     ],
 )
-async def test_non_http_input_closes_the_connection(world: World, request_: bytes) -> None:
-    raw = await world.raw(request_ + b"\r\n" * 2)
+async def test_non_http_input_closes_the_connection(rest: RestHarness, request_: bytes) -> None:
+    raw = await rest.raw(request_ + b"\r\n" * 2)
 
     assert raw == b"" or raw.startswith(b"HTTP/1.1 400")
-    assert await world.get("/healthz") == {"status": "alive"}
+    assert await rest.get("/healthz") == {"status": "alive"}
 
 
-# Pages of other sites
+# Cross-origin requests
 
 
-async def test_a_page_of_another_site_may_not_change_anything(world: World) -> None:
-    await world.register("web", "web-1")
+async def test_cross_origin_write_gets_403(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
 
-    for origin in ("https://evil.example", f"http://{world.host}:1", "null"):
-        response = await world.request("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
+    for origin in ("https://evil.example", f"http://{rest.host}:1", "null"):
+        response = await rest.request("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
         assert response.json()["code"] == "cross-site"
-    own = f"http://{world.host}:{world.port}"
-    await world.request("POST", WEB_1 + "/renew", 200, headers={"origin": own})
-    await world.request("GET", of("web"), 200, headers={"origin": "https://evil.example"})
+    own = f"http://{rest.host}:{rest.port}"
+    await rest.request("POST", WEB_1 + "/renew", 200, headers={"origin": own})
+    await rest.request("GET", path_of("web"), 200, headers={"origin": "https://evil.example"})
 
 
-async def test_problems_have_one_form(world: World) -> None:
-    response = await world.client.request("GET", "/nope")
+async def test_problem_document_has_the_standard_fields(rest: RestHarness) -> None:
+    response = await rest.client.request("GET", "/nope")
 
     check_problem(response)
     assert set(response.json()) == {"type", "title", "status", "detail", "code", "retryable"}

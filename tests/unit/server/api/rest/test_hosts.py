@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 
@@ -30,7 +30,7 @@ KNOWN = [
     "Registry.Example.com:8500",
     "",
 ]
-STRANGE = [
+UNKNOWN = [
     "evil.example",
     "evil.example:8500",
     "EVIL.example.",
@@ -74,27 +74,27 @@ def is_served(host: str) -> bool:
 
 
 @pytest.mark.parametrize("host", KNOWN)
-def test_a_name_that_nobody_else_can_own_is_one_of_the_registry(host: str) -> None:
+def test_host_outside_public_dns_or_configured_is_accepted(host: str) -> None:
     assert is_served(host)
 
 
-@pytest.mark.parametrize("host", STRANGE)
-def test_a_name_that_somebody_may_own_in_public_dns_is_not(host: str) -> None:
+@pytest.mark.parametrize("host", UNKNOWN)
+def test_unknown_public_host_is_rejected(host: str) -> None:
     assert not is_served(host)
 
 
-def test_a_request_without_a_host_comes_from_no_browser() -> None:
+def test_request_without_host_header_is_accepted() -> None:
     Hosts().check({"x-forwarded-host": "evil.example"})
 
 
-def test_of_two_hosts_each_has_to_be_known() -> None:
+def test_every_host_in_a_list_must_be_known() -> None:
     with pytest.raises(UnknownHost):
         Hosts().check({"host": "localhost:8500, evil.example"})
 
 
-async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:
+async def test_every_api_rejects_a_rebound_host_name(server: LocalServer) -> None:
     await server.register("web", "web-1")
-    port = server.server.http_address.rpartition(":")[2]
+    port = server.http_address.rpartition(":")[2]
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
     for method, path in PATHS:
@@ -105,8 +105,8 @@ async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: M
         assert "10.0.0.1" not in response.text
 
 
-async def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_believed() -> None:
-    async with mounted(public_names=["registry.example.com"]) as server:
+async def test_public_name_is_accepted_and_forwarded_host_is_ignored() -> None:
+    async with running_server(public_names=["registry.example.com"]) as server:
         named = {"host": "registry.example.com"}
         await server.request("/api/v1/services", headers=named)
         await server.request("/v1/catalog/services", headers=named)
@@ -114,8 +114,8 @@ async def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_be
         await server.request("/api/v1/services", 403, headers=forwarded)
 
 
-async def test_the_machine_answers_to_its_own_name() -> None:
-    async with mounted() as server:
+async def test_own_machine_names_are_accepted() -> None:
+    async with running_server() as server:
         for name in names_of_this_machine():
             await server.request("/api/v1/services", headers={"host": name})
 
@@ -130,8 +130,8 @@ async def test_the_machine_answers_to_its_own_name() -> None:
     ],
     ids=str,
 )
-async def test_no_api_lets_a_page_of_another_site_write(
-    server: Mounted, headers: dict[str, str]
+async def test_every_api_rejects_cross_origin_writes(
+    server: LocalServer, headers: dict[str, str]
 ) -> None:
     for method, path in PATHS:
         if method != "GET":
@@ -141,8 +141,8 @@ async def test_no_api_lets_a_page_of_another_site_write(
             assert "cross-origin writes are not allowed" in response.text
 
 
-async def test_the_own_page_may_write_also_behind_a_proxy_that_changes_the_host(
-    server: Mounted,
+async def test_same_origin_write_is_accepted_behind_a_proxy(
+    server: LocalServer,
 ) -> None:
     own = {"origin": "https://registry.example.com", "sec-fetch-site": "same-origin"}
 

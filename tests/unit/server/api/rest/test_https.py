@@ -10,8 +10,9 @@ from typing import Any
 import httpx2
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
-from tests.unit.server.api.rest.test_tokens import TOKEN, enforce
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
 from tests.unit.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 from waypost._protocol.identities import sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
@@ -20,36 +21,36 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Invalid
 
-BEARER = {"Authorization": f"Bearer {TOKEN}"}
+BEARER = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
 
 
 @asynccontextmanager
-async def secured(directory: Path, **options: Any) -> AsyncIterator[Mounted]:
-    """A registry that has a secret."""
+async def secured(directory: Path, **options: Any) -> AsyncIterator[LocalServer]:
+    """Run a node that has a cluster secret, and therefore a certificate."""
     secret = directory / "secret"
     secret.write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(directory / "data"), secret_file=str(secret))
-    async with mounted(config, https_port=0, **options) as server:
+    async with running_server(config, https_port=0, **options) as server:
         yield server
 
 
 def client_of(
-    server: Mounted, certificate: str = "", host: str = "", **more: Any
+    server: LocalServer, certificate: str = "", host: str = "", **more: Any
 ) -> httpx2.AsyncClient:
-    """A client that comes by TLS, and knows the registry by its certificate."""
-    authority = certificate or server.server.node.certificate.decode()
-    port = server.server.addresses["https"].rpartition(":")[2]
+    """Return an HTTPS client that trusts the given certificate, or the registry's own."""
+    authority = certificate or server.node.certificate.decode()
+    port = server.addresses["https"].rpartition(":")[2]
     return httpx2.AsyncClient(
         base_url=f"https://{host or 'localhost'}:{port}",
         verify=ssl.create_default_context(cadata=authority),
-        timeout=10,
+        timeout=TIMEOUT_S,
         **more,
     )
 
 
-async def test_every_api_on_the_http_port_is_served_by_tls(tmp_path: Path) -> None:
-    async with secured(tmp_path) as there, client_of(there) as client:
-        await there.register("orders", "o-1")
+async def test_every_http_api_is_served_over_tls(tmp_path: Path) -> None:
+    async with secured(tmp_path) as server, client_of(server) as client:
+        await server.register("orders", "o-1")
         paths = ["/api/v1/services/orders", "/v1/catalog/services", "/eureka/apps/orders"]
         for path in [*paths, "/prometheus/sd", *paths]:
             response = await client.get(path)
@@ -60,23 +61,23 @@ async def test_every_api_on_the_http_port_is_served_by_tls(tmp_path: Path) -> No
         assert "waypost_certificate_left_seconds 777" in (await client.get("/metrics")).text
 
 
-async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
+async def test_remote_plaintext_request_is_refused_despite_its_token(
     tmp_path: Path,
 ) -> None:
     address = min(addresses_of_this_machine() - {"127.0.0.1"}, default=None)
     if address is None:
         pytest.skip("This machine has no address other than loopback.")
-    elsewhere = httpx2.AsyncHTTPTransport(local_address=address)
+    remote = httpx2.AsyncHTTPTransport(local_address=address)
 
-    async with secured(tmp_path) as there, client_of(there) as by_tls:
-        url = f"http://{there.server.http_address}"
-        async with httpx2.AsyncClient(base_url=url, transport=elsewhere) as plain:
+    async with secured(tmp_path) as server, client_of(server) as over_tls:
+        url = f"http://{server.http_address}"
+        async with httpx2.AsyncClient(base_url=url, transport=remote, timeout=None) as plain:
             assert (await plain.get("/v1/catalog/services")).status_code == 200
-            await enforce(there)
+            await enforce(server)
 
             assert (await plain.get("/healthz")).text == "alive\n"
             assert (await plain.get("/readyz")).text == "ready\n"
-            port = there.server.addresses["https"].rpartition(":")[2]
+            port = server.addresses["https"].rpartition(":")[2]
             for path in ("/api/v1/status", "/v1/catalog/services", "/eureka/apps", "/metrics"):
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)
@@ -86,30 +87,29 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
             unknown = {"X-Consul-Token": "9f86d081884c7d659a2feaa0c55ad015"}
             assert (await plain.get("/metrics", headers=unknown)).status_code == 403
 
-        assert (await by_tls.get("/metrics", headers=BEARER)).status_code == 200
-        (warning,) = (await by_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
+        assert (await over_tls.get("/metrics", headers=BEARER)).status_code == 200
+        (warning,) = (await over_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
         assert f"'ann' was sent in plaintext by {address}" in warning
-        assert TOKEN not in warning
+        assert ADMIN_TOKEN not in warning
         new = sha256_of(token_of(b"n" * 32))
-        await there.features.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
-        while there.registry.status().warnings:
-            await asyncio.sleep(0.01)
+        await server.features.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
+        await wait_until(lambda: not server.registry.status().warnings, "the warning is gone")
 
 
-async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renewed(
+async def test_certificate_renewal_interrupts_no_request_or_stream(
     tmp_path: Path,
 ) -> None:
     files = write_own(tmp_path, in_days(60))
     seen: set[bytes] = set()
     is_over = False
 
-    async def request(server: Mounted) -> int:
-        """Ask with a new connection each time, and with one that stays."""
+    async def request(server: LocalServer) -> int:
+        """Send requests on new connections and on one keep-alive connection, and count them."""
         count = 0
-        async with client_of(server, AUTHORITY_PEM) as lasting:
+        async with client_of(server, AUTHORITY_PEM) as keep_alive:
             while not is_over:
                 async with client_of(server, AUTHORITY_PEM) as client:
-                    for each in (client, lasting):
+                    for each in (client, keep_alive):
                         response = await each.get("/api/v1/services/web")
                         assert response.status_code == 200
                         tls = response.extensions["network_stream"].get_extra_info("ssl_object")
@@ -117,7 +117,7 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
                         count += 1
         return count
 
-    async with mounted(https_port=0, tls_files=files) as server:
+    async with running_server(https_port=0, tls_files=files) as server:
         await server.register("web", "w-1")
         async with client_of(server, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
             tasks = [group.create_task(request(server)) for _ in range(4)]
@@ -125,8 +125,7 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
                 lines = stream.aiter_lines()
                 await anext(lines)
                 write_own(tmp_path, in_days(90))
-                while len(seen) < 2:
-                    await asyncio.sleep(0.01)
+                await wait_until(lambda: len(seen) == 2, "a client gets the new certificate")
                 await server.register("web", "w-2")
                 while "w-2" not in await anext(lines):
                     pass
@@ -135,9 +134,9 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
 
 
 @pytest.mark.parametrize("options", [{"https_port": 0}, {"xds_tls_port": 0}])
-async def test_without_a_certificate_there_is_no_tls_and_the_next_step_is_told(
+async def test_tls_port_without_certificate_names_the_fix(
     options: dict[str, int],
 ) -> None:
     with pytest.raises(Invalid, match="--secret-file"):
-        async with mounted(**options):
+        async with running_server(**options):
             pass

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
-from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
 from waypost._protocol.commands import LogOut, PutIdentity, version_needed
@@ -14,25 +14,23 @@ from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.versions import V2, V3
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.access import console_logins as logins
 from waypost.errors import Denied
 
 SESSION = "/api/v1/session"
 CONSOLE = {"X-Waypost-Console": "1"}
 REMOTE = {"X-Forwarded-For": "192.0.2.7"}
-ONE = "/api/v1/services/orders/instances/o-1"
+INSTANCE_PATH = "/api/v1/services/orders/instances/o-1"
 INSTANCE = {"host": "127.0.0.2", "port": 1, "ttl": 0}
 
 
 @pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[Mounted]:
-    config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-    async with mounted(config, proxy_from=("127.0.0.1",)) as server:
+async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    async with running_server(secured_config(tmp_path), proxy_from=("127.0.0.1",)) as server:
         yield server
 
 
-async def attempt(server: Mounted, token: str, status: int, headers: dict[str, str]) -> str:
+async def attempt(server: LocalServer, token: str, status: int, headers: dict[str, str]) -> str:
     """Try to log in, and return the cookie that is set."""
     options = {"json": {"token": token}, "headers": headers}
     response = await server.request(SESSION, status, method="POST", **options)
@@ -40,33 +38,33 @@ async def attempt(server: Mounted, token: str, status: int, headers: dict[str, s
     return response.headers.get("set-cookie", "").partition(";")[0]
 
 
-async def log_in(server: Mounted, token: str) -> dict[str, str]:
+async def log_in(server: LocalServer, token: str) -> dict[str, str]:
     """Log in, and return the headers that the console sends afterward."""
     return CONSOLE | {"Cookie": f'a="b, c; {await attempt(server, token, 200, CONSOLE)}; d'}
 
 
-async def lines(server: Mounted, token: str, kind: int) -> str:
-    chunks = read_audit(connection_string_for(server.server, token), 60_000, kind)
+async def lines(server: LocalServer, token: str, kind: int) -> str:
+    chunks = read_audit(connection_string_for(server, token), 60_000, kind)
     return b"".join([chunk async for chunk in chunks]).decode()
 
 
-async def test_cookie_counts_only_for_the_requests_of_the_console(server: Mounted) -> None:
-    token = await allow(server.server, "ann", admin=True)
-    session = await log_in(server, connection_string_for(server.server, token))
-    await server.request(ONE, 201, method="PUT", json=INSTANCE, headers=bearer(token))
+async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) -> None:
+    token = await allow(server, "ann", admin=True)
+    session = await log_in(server, connection_string_for(server, token))
+    await server.request(INSTANCE_PATH, 201, method="PUT", json=INSTANCE, headers=bearer(token))
     await server.request("/api/v1/services/orders", headers=session)
     await server.request("/api/v1/audit", headers=session | {"Authorization": "Basic YTpi"})
-    await server.request(f"{ONE}/undrain", method="POST", headers=session)
+    await server.request(f"{INSTANCE_PATH}/undrain", method="POST", headers=session)
 
     for path in (
         *("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd", "/eureka/apps"),
         *("/v1/catalog/services", "/nacos/v1/ns/service/list", "/v0/servers"),
     ):
         assert (await server.client.get(path, headers=session)).status_code in (401, 403), path
-    for path in (f"{ONE}/renew", f"{ONE}/health", "/api/v1/batch"):
+    for path in (f"{INSTANCE_PATH}/renew", f"{INSTANCE_PATH}/health", "/api/v1/batch"):
         await server.request(path, 401, method="POST", headers=session)
-    await server.request(ONE, 401, method="PUT", json=INSTANCE, headers=session)
-    await server.request(f"{ONE}/override", 401, method="PUT", json={}, headers=session)
+    await server.request(INSTANCE_PATH, 401, method="PUT", json=INSTANCE, headers=session)
+    await server.request(f"{INSTANCE_PATH}/override", 401, method="PUT", json={}, headers=session)
     await server.request("/api/v1/audit", 401, headers={"Cookie": session["Cookie"]})
     await server.request("/api/v1/audit", 401, headers=CONSOLE)
     value = session["Cookie"].split("; ")[1].partition("=")[2]
@@ -80,9 +78,9 @@ async def test_cookie_counts_only_for_the_requests_of_the_console(server: Mounte
 
 @pytest.mark.parametrize("disguise", [b"a=1,", b"a=1, ", b"\xa0", b"\x85"])
 async def test_cookie_of_another_subdomain_cannot_pose_as_the_session(
-    server: Mounted, disguise: bytes
+    server: LocalServer, disguise: bytes
 ) -> None:
-    cookie = await attempt(server, await allow(server.server, "eve", viewer=True), 200, CONSOLE)
+    cookie = await attempt(server, await allow(server, "eve", viewer=True), 200, CONSOLE)
 
     headers = {b"X-Waypost-Console": b"1", b"Cookie": b"b=2; " + disguise + cookie.encode()}
 
@@ -90,12 +88,12 @@ async def test_cookie_of_another_subdomain_cannot_pose_as_the_session(
     await server.request("/api/v1/audit", headers=[*headers.items(), (b"Cookie", cookie.encode())])
 
 
-async def test_session_ends_by_time_logout_or_rotation_and_cannot_be_forged(
-    server: Mounted, monkeypatch: pytest.MonkeyPatch
+async def test_session_ends_on_expiry_logout_or_rotation(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = server.server.node
-    token = await allow(server.server, "vic", viewer=True)
-    await allow(server.server, "ann", admin=True)
+    node = server.node
+    token = await allow(server, "vic", viewer=True)
+    await allow(server, "ann", admin=True)
     first, second = await log_in(server, token), await log_in(server, token)
     for old, new in (("=vic.", "=ann."), ("=vic.", "=vic.9")):
         forged = first | {"Cookie": first["Cookie"].replace(old, new)}
@@ -112,7 +110,7 @@ async def test_session_ends_by_time_logout_or_rotation_and_cannot_be_forged(
         patch.setattr(node, "wall_ms", lambda: ends_ms)
         await server.request("/api/v1/audit", 401, headers=second)
     await server.request("/api/v1/audit", headers=second)
-    await administer(server.server, "rotate", "vic", sha256=sha256_of("newer"))
+    await administer(server, "rotate", "vic", sha256=sha256_of("newer"))
     await server.request("/api/v1/audit", 401, headers=second)
 
 
@@ -128,8 +126,8 @@ def test_logouts_are_bounded_without_reviving_a_session() -> None:
     assert [*table.logouts] == ["bob"]
 
 
-async def test_login_needs_https_and_cluster_version_3_and_is_logged(server: Mounted) -> None:
-    token = await allow(server.server, "vic", viewer=True)
+async def test_login_needs_https_and_cluster_version_3_and_is_logged(server: LocalServer) -> None:
+    token = await allow(server, "vic", viewer=True)
     session = await log_in(server, token)
     assert "<script" in (await server.request("/", headers=REMOTE)).text
     state = (await server.request(SESSION, headers=session | REMOTE)).json()
@@ -149,11 +147,11 @@ async def test_login_needs_https_and_cluster_version_3_and_is_logged(server: Mou
 
     assert version_needed(LogOut("vic", 1, 1)) == V3
     assert version_needed(PutIdentity("vic", Grants(viewer=True), b"")) == V3
-    server.server.node.catalog.version = V2
+    server.node.catalog.version = V2
     assert not await attempt(server, token, 409, CONSOLE)
 
 
-async def test_browser_gets_a_page_instead_of_a_problem_document(server: Mounted) -> None:
+async def test_browser_gets_a_page_instead_of_a_problem_document(server: LocalServer) -> None:
     browser = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
     page = await server.request("/v1/catalog/services", 401, headers=browser)
     assert '<a href="../../">' in page.text
@@ -163,21 +161,21 @@ async def test_browser_gets_a_page_instead_of_a_problem_document(server: Mounted
     assert (await server.request("/api/v1/services", 401, headers=java)).json()["status"] == 401
 
 
-async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
-    server: Mounted,
+async def test_viewer_cannot_write_or_read_keys_and_backups(
+    server: LocalServer,
 ) -> None:
-    admin = bearer(await allow(server.server, "ann", admin=True))
-    token = await allow(server.server, "vic", viewer=True, register=(), resolve=())
+    admin = bearer(await allow(server, "ann", admin=True))
+    token = await allow(server, "vic", viewer=True, register=(), resolve=())
     key = {"key": "db", "value": "hunter2", "revision": 0}
-    await server.request(ONE, 201, method="PUT", json=INSTANCE, headers=admin)
+    await server.request(INSTANCE_PATH, 201, method="PUT", json=INSTANCE, headers=admin)
     await server.request("/api/v1/keys", method="POST", json=key, headers=admin)
-    session, address = await log_in(server, token), connection_string_for(server.server, token)
+    session, address = await log_in(server, token), connection_string_for(server, token)
 
     for path in ("consensus", "graph", "calls/orders", "identities", "audit", "history", "keys"):
         assert "hunter2" not in (await server.request(f"/api/v1/{path}", headers=session)).text
     for path in ("cluster", "traffic", "splits", "traffic/orders"):
         await server.request(f"/api/v1/{path}", headers=session)
-    await server.request(f"{ONE}/checks", headers=session)
+    await server.request(f"{INSTANCE_PATH}/checks", headers=session)
     assert (await server.request("/api/v1/overview", headers=session)).json()["members"]
     assert '"ann"' in (await server.request("/api/v1/history", headers=session)).text
     assert "put-key" in await lines(server, token, wire.AUDIT)
@@ -185,8 +183,8 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
 
     for path in ("/api/v1/snapshot", "/v1/kv/db"):
         await server.request(path, 403, headers=bearer(token))
-    await server.request(ONE, 403, method="DELETE", headers=session)
-    await server.request(f"{ONE}/maintenance", 403, method="PUT", headers=session)
+    await server.request(INSTANCE_PATH, 403, method="DELETE", headers=session)
+    await server.request(f"{INSTANCE_PATH}/maintenance", 403, method="PUT", headers=session)
     await server.request("/api/v1/keys", 403, method="POST", json=key, headers=session)
     for path, body in (("splits", {"shares": {"1": 100}}), ("rollouts", {"version": "2"})):
         url = f"/api/v1/{path}/orders"
@@ -202,19 +200,23 @@ async def test_viewer_reads_everything_but_keys_and_backups_and_changes_nothing(
             await request_access(address, wire.AccessRequest(change, "vic"))
 
 
-async def test_viewer_sees_the_results_of_checks_but_not_their_credentials(server: Mounted) -> None:
-    admin = bearer(await allow(server.server, "ann", admin=True))
-    viewer = bearer(await allow(server.server, "vic", viewer=True, register=(), resolve=()))
-    consumer = bearer(await allow(server.server, "shop", register=(), resolve=("*",)))
+async def test_viewer_sees_check_results_but_not_credentials(server: LocalServer) -> None:
+    admin = bearer(await allow(server, "ann", admin=True))
+    viewer = bearer(await allow(server, "vic", viewer=True, register=(), resolve=()))
+    consumer = bearer(await allow(server, "shop", register=(), resolve=("*",)))
     probe = {"kind": "http", "target": "http://127.0.0.2:1/up", "headers": {"X-Key": "hunter2"}}
-    await server.request(ONE, 201, method="PUT", json=INSTANCE, headers=admin)
+    await server.request(INSTANCE_PATH, 201, method="PUT", json=INSTANCE, headers=admin)
     for name, check in ("web", probe), ("beat", {"kind": "manual"}):
-        response = await server.client.put(f"{ONE}/checks/{name}", json=check, headers=admin)
+        response = await server.client.put(
+            f"{INSTANCE_PATH}/checks/{name}", json=check, headers=admin
+        )
         assert response.is_success, response.text
     report = {"status": "critical", "output": "disk full"}
-    await server.request(f"{ONE}/checks/beat/report", method="POST", json=report, headers=admin)
+    await server.request(
+        f"{INSTANCE_PATH}/checks/beat/report", method="POST", json=report, headers=admin
+    )
 
-    for path in f"{ONE}/checks", "/v1/health/service/orders":
+    for path in f"{INSTANCE_PATH}/checks", "/v1/health/service/orders":
         texts = [(await server.request(path, headers=h)).text for h in (admin, viewer, consumer)]
         assert ["disk full" in text for text in texts] == [True, True, False]
         assert ["hunter2" in text for text in texts] == [True, False, False]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.rest.world import INSTANCE, World, of
+from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
 from waypost._server.api.rest.app import RestApi
 from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA
 from waypost._server.api.rest.routes import OPERATIONS
@@ -16,24 +16,24 @@ from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 
 
-async def test_every_route_is_described_and_nothing_else(world: World) -> None:
-    document = await world.get("/openapi.json")
+async def test_document_lists_exactly_the_served_paths(rest: RestHarness) -> None:
+    document = await rest.get("/openapi.json")
 
-    api = RestApi(world.features, world.registry.unfiltered)
+    api = RestApi(rest.features, rest.registry.unfiltered)
     assert document["paths"].keys() == api.router.resources.keys()
 
 
-async def test_every_method_is_described_and_nothing_else(world: World) -> None:
-    document = await world.get("/openapi.json")
+async def test_document_lists_exactly_the_served_methods(rest: RestHarness) -> None:
+    document = await rest.get("/openapi.json")
 
     for path, described in document["paths"].items():
         filled = path.format(service="web", id="a", check="c", file="main.js")
-        allowed = set((await world.request("BREW", filled, 405)).headers["allow"].split(", "))
+        allowed = set((await rest.request("BREW", filled, 405)).headers["allow"].split(", "))
         assert {method.upper() for method in described} == allowed - {"HEAD"}
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
-def test_a_handler_takes_the_body_that_its_operation_names(operation: Any) -> None:
+def test_handler_signature_matches_its_operation(operation: Any) -> None:
     hints = get_type_hints(operation.handler)
 
     assert hints.get("body") is operation.body
@@ -48,18 +48,18 @@ def validator(document: Any, name: str) -> Any:
     )
 
 
-async def test_answers_are_as_described(world: World) -> None:
-    document = await world.get("/openapi.json")
+async def test_responses_match_their_schemas(rest: RestHarness) -> None:
+    document = await rest.get("/openapi.json")
     batch = {"items": [{"op": "register", "service": "a", "id": "b", **INSTANCE}]}
     responses = {
-        "Registered": await world.register("web", "a", port=1),
-        "Done": await world.post(of("web") + "/instances/a/renew"),
-        "DrainReport": await world.post(of("web") + "/instances/a/drain"),
-        "BatchReport": await world.post("/api/v1/batch", batch),
-        "ServicesResponse": await world.get("/api/v1/services"),
-        "ServiceResponse": await world.get(of("web") + "?health=any"),
-        "NodeStatus": await world.get("/api/v1/status"),
-        "Problem": await world.get("/nope", 404),
+        "Registered": await rest.register("web", "a", port=1),
+        "Done": await rest.post(path_of("web") + "/instances/a/renew"),
+        "DrainReport": await rest.post(path_of("web") + "/instances/a/drain"),
+        "BatchReport": await rest.post("/api/v1/batch", batch),
+        "ServicesResponse": await rest.get("/api/v1/services"),
+        "ServiceResponse": await rest.get(path_of("web") + "?health=any"),
+        "NodeStatus": await rest.get("/api/v1/status"),
+        "Problem": await rest.get("/nope", 404),
     }
 
     for name, response in responses.items():
@@ -92,31 +92,31 @@ async def test_answers_are_as_described(world: World) -> None:
     ],
 )
 async def test_body_that_violates_the_schema_is_rejected(
-    world: World, field: str, value: object
+    rest: RestHarness, field: str, value: object
 ) -> None:
-    document = await world.get("/openapi.json")
+    document = await rest.get("/openapi.json")
     body = {**INSTANCE, field: value}
 
     assert not validator(document, "Registration").is_valid(body)
-    await world.put(of("web") + "/instances/a", body, 400)
+    await rest.put(path_of("web") + "/instances/a", body, 400)
 
 
 @given(st.from_regex(SERVICE_SCHEMA["pattern"].replace("$", r"\Z")))
-def test_a_service_name_as_described_is_taken(name: str) -> None:
+def test_service_name_matching_the_schema_is_valid(name: str) -> None:
     validate_service(name)
 
 
 @given(st.from_regex(ID_SCHEMA["pattern"].replace("$", r"\Z")))
-def test_an_id_as_described_is_taken(name: str) -> None:
+def test_instance_id_matching_the_schema_is_valid(name: str) -> None:
     validate_instance_id(name)
 
 
 @given(st.text(alphabet="abz019AZ._:@-/ \n", max_size=70))
-def test_names_are_described_as_they_are_checked(name: str) -> None:
+def test_name_schemas_agree_with_validation(name: str) -> None:
     for check, schema in ((validate_service, SERVICE_SCHEMA), (validate_instance_id, ID_SCHEMA)):
         try:
             check(name)
-            is_taken = True
+            is_valid = True
         except Invalid:
-            is_taken = False
-        assert jsonschema_rs.is_valid(schema, name) == is_taken
+            is_valid = False
+        assert jsonschema_rs.is_valid(schema, name) == is_valid

@@ -5,21 +5,20 @@ import json
 
 import pytest
 
-from tests.unit.server.api.rest.world import INSTANCE, World, of, until
+from tests.support.waiting import wait_until
+from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.wire import Verified
 from waypost._server.features.checks.reachability import Reachability
-from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health
 
-WEB_1 = of("web") + "/instances/web-1"
+WEB_1 = path_of("web") + "/instances/web-1"
 
 
-async def test_resolve_returns_every_registered_field(world: World) -> None:
-    output = {
+async def test_resolve_returns_every_registered_field(rest: RestHarness) -> None:
+    fields = {
         "host": "127.0.0.1",
-        "port": world.port,
+        "port": rest.port,
         "weight": 2.5,
         "zone": "a",
         "version": "1.2",
@@ -28,8 +27,8 @@ async def test_resolve_returns_every_registered_field(world: World) -> None:
         "ports": {"metrics": 9100},
     }
 
-    registered = await world.put(WEB_1, {**output, "health": "warning", "why": "new"}, 201)
-    response = await world.get(of("web"))
+    registered = await rest.put(WEB_1, {**fields, "health": "warning", "why": "new"}, 201)
+    response = await rest.get(path_of("web"))
 
     (instance,) = response.pop("instances")
     assert response == {
@@ -40,7 +39,7 @@ async def test_resolve_returns_every_registered_field(world: World) -> None:
     }
     assert instance.pop("since_ms") > 0
     assert instance == {
-        **output,
+        **fields,
         "id": "web-1",
         "service": "web",
         "incarnation": registered["incarnation"],
@@ -53,104 +52,104 @@ async def test_resolve_returns_every_registered_field(world: World) -> None:
     }
 
 
-async def test_a_second_registration_refreshes_the_first(world: World) -> None:
-    first = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1}, 201)
-    second = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "version": "2"}, 200)
+async def test_second_registration_updates_the_instance(rest: RestHarness) -> None:
+    first = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1}, 201)
+    second = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1, "version": "2"}, 200)
 
     assert second["incarnation"] == first["incarnation"]
     assert second["revision"] > first["revision"]
-    (instance,) = (await world.get(of("web")))["instances"]
+    (instance,) = (await rest.get(path_of("web")))["instances"]
     assert instance["version"] == "2"
 
 
-async def test_an_older_copy_touches_nothing_of_one_that_took_its_id_over(world: World) -> None:
-    old = (await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 5}, 201))["incarnation"]
-    new = await world.put(WEB_1, {"host": "127.1.0.1", "port": 2, "ttl": 5}, 200)
+async def test_superseded_incarnation_cannot_change_its_successor(rest: RestHarness) -> None:
+    old = (await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 5}, 201))["incarnation"]
+    new = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 2, "ttl": 5}, 200)
     assert new["incarnation"] > old
 
     late = {"host": "127.1.0.1", "port": 1, "ttl": 1, "incarnation": old}
     page = f"{WEB_1}/checks/page"
     refused = [
-        await world.post(f"{WEB_1}/drain", {"deadline": 0, "incarnation": old}, 409),
-        await world.post(f"{WEB_1}/health", {"health": "critical", "incarnation": old}, 409),
-        await world.post(f"{WEB_1}/renew?incarnation={old}", None, 409),
-        await world.post(f"{WEB_1}/undrain?incarnation={old}", None, 409),
-        await world.put(f"{page}?incarnation={old}", {"kind": "ttl", "ttl": 1}, 409),
-        await world.post(f"{page}/report?incarnation={old}", {"status": "critical"}, 409),
-        await world.delete(f"{page}?incarnation={old}", 409),
-        await world.put(WEB_1, late, 409),
-        await world.delete(f"{WEB_1}?incarnation={old}", 409),
+        await rest.post(f"{WEB_1}/drain", {"deadline": 0, "incarnation": old}, 409),
+        await rest.post(f"{WEB_1}/health", {"health": "critical", "incarnation": old}, 409),
+        await rest.post(f"{WEB_1}/renew?incarnation={old}", None, 409),
+        await rest.post(f"{WEB_1}/undrain?incarnation={old}", None, 409),
+        await rest.put(f"{page}?incarnation={old}", {"kind": "ttl", "ttl": 1}, 409),
+        await rest.post(f"{page}/report?incarnation={old}", {"status": "critical"}, 409),
+        await rest.delete(f"{page}?incarnation={old}", 409),
+        await rest.put(WEB_1, late, 409),
+        await rest.delete(f"{WEB_1}?incarnation={old}", 409),
     ]
 
     assert {problem["code"] for problem in refused} == {"superseded"}
-    (instance,) = (await world.get(of("web")))["instances"]
+    (instance,) = (await rest.get(path_of("web")))["instances"]
     assert (instance["port"], instance["health"]) == (2, "passing")
-    (lease,) = world.node.sessions
+    (lease,) = rest.node.sessions
     assert lease.ttl_ns == 5_000_000_000
 
 
-async def test_highest_incarnation_does_not_block_later_registrations(world: World) -> None:
-    await world.put(WEB_1, {**INSTANCE, "incarnation": 2**53 - 1}, 201)
+async def test_highest_incarnation_does_not_block_later_registrations(rest: RestHarness) -> None:
+    await rest.put(WEB_1, {**INSTANCE, "incarnation": 2**53 - 1}, 201)
 
     for port in (1, 2):
-        await world.put(WEB_1, {**INSTANCE, "port": port}, 200)
-        await world.put(f"{of('api')}/instances/{port}", INSTANCE, 201)
+        await rest.put(WEB_1, {**INSTANCE, "port": port}, 200)
+        await rest.put(f"{path_of('api')}/instances/{port}", INSTANCE, 201)
 
 
-async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world: World) -> None:
+async def test_takeover_from_another_address_drops_old_checks(rest: RestHarness) -> None:
     page = {"id": "page", "kind": "http", "target": "http://127.1.0.1:1/"}
-    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "checks": [page]}, 201)
-    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
-    assert (await world.get(f"{WEB_1}/checks"))["checks"]
+    await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1, "checks": [page]}, 201)
+    await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+    assert (await rest.get(f"{WEB_1}/checks"))["checks"]
 
-    await world.put(WEB_1, {"host": "127.1.0.1", "port": 2})
+    await rest.put(WEB_1, {"host": "127.1.0.1", "port": 2})
 
-    assert (await world.get(f"{WEB_1}/checks"))["checks"] == []
-    (instance,) = (await world.get(of("web")))["instances"]
+    assert (await rest.get(f"{WEB_1}/checks"))["checks"] == []
+    (instance,) = (await rest.get(path_of("web")))["instances"]
     assert (instance["port"], instance["health"]) == (2, "passing")
 
 
-async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: World) -> None:
-    plain = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
-    short = await world.put(
-        of("web") + "/instances/web-2", {"host": "127.1.0.1", "port": 1, "ttl": 0.5}
+async def test_ttl_defaults_to_ten_seconds(rest: RestHarness) -> None:
+    plain = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+    short = await rest.put(
+        path_of("web") + "/instances/web-2", {"host": "127.1.0.1", "port": 1, "ttl": 0.5}
     )
 
     assert plain["ttl"] == 10.0
     assert short["ttl"] == 0.5
-    assert {held.ttl_ns for held in world.node.sessions} == {10_000_000_000, 500_000_000}
+    assert {lease.ttl_ns for lease in rest.node.sessions} == {10_000_000_000, 500_000_000}
 
 
-async def test_a_ttl_of_zero_asks_for_no_lease(world: World) -> None:
-    registered = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 0})
+async def test_zero_ttl_creates_no_lease(rest: RestHarness) -> None:
+    registered = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 0})
 
     assert registered["ttl"] == 0
-    (instance,) = (await world.get(of("web")))["instances"]
+    (instance,) = (await rest.get(path_of("web")))["instances"]
     assert instance["session"] == ""
-    assert len(world.node.sessions) == 0
+    assert len(rest.node.sessions) == 0
 
 
 @pytest.mark.parametrize("is_renewal", [False, True])
-async def test_unreachable_address_is_reported_once_in_a_later_response(
-    world: World, caplog: pytest.LogCaptureFixture, is_renewal: bool
+async def test_unreachable_address_is_reported_once_later(
+    rest: RestHarness, caplog: pytest.LogCaptureFixture, is_renewal: bool
 ) -> None:
     async def next_warnings() -> list[str]:
         if is_renewal:
-            return (await world.post(f"{WEB_1}/renew")).get("warnings", [])
-        return (await world.put(WEB_1, body))["warnings"]
+            return (await rest.post(f"{WEB_1}/renew")).get("warnings", [])
+        return (await rest.put(WEB_1, body))["warnings"]
 
     caplog.set_level("INFO", "waypost.server")
     body = {"host": "127.0.0.1", "port": 1, "ttl": 600}
-    assert (await world.put(WEB_1, body, 201))["warnings"] == []
-    await until(lambda: "web/web-1 failed its test" in caplog.text)
+    assert (await rest.put(WEB_1, body, 201))["warnings"] == []
+    await wait_until(lambda: "web/web-1 failed its test" in caplog.text, "the address test fails")
 
     (warning,) = await next_warnings()
     assert "127.0.0.1:1" in warning
     assert await next_warnings() == []
 
 
-async def test_only_new_and_changed_addresses_are_tested_and_no_response_waits(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_only_new_addresses_are_tested_in_the_background(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tested: list[int] = []
 
@@ -159,124 +158,124 @@ async def test_only_new_and_changed_addresses_are_tested_and_no_response_waits(
         return await asyncio.get_running_loop().create_future()
 
     monkeypatch.setattr(Reachability, "test", never_finishes)
-    await world.register("web", "a", port=1)
-    await until(lambda: tested == [1])
-    await world.register("web", "a", port=1, version="2")
-    await world.register("web", "b", port=2)
-    await until(lambda: tested == [1, 2])
-    await world.register("web", "a", port=3)
-    await until(lambda: tested == [1, 2, 3])
+    await rest.register("web", "a", port=1)
+    await wait_until(lambda: tested == [1], "the first address is tested")
+    await rest.register("web", "a", port=1, version="2")
+    await rest.register("web", "b", port=2)
+    await wait_until(lambda: tested == [1, 2], "the new address is tested")
+    await rest.register("web", "a", port=3)
+    await wait_until(lambda: tested == [1, 2, 3], "the changed address is tested")
 
 
-async def test_a_renewal_keeps_the_lease(world: World) -> None:
+async def test_renewal_extends_the_lease(rest: RestHarness) -> None:
     # The address accepts connections. Otherwise, the renewal could return a warning about it.
-    await world.put(WEB_1, {"host": "127.0.0.1", "port": world.port})
-    (held,) = world.node.sessions
-    before = held.last_contact_ns
+    await rest.put(WEB_1, {"host": "127.0.0.1", "port": rest.port})
+    (lease,) = rest.node.sessions
+    before = lease.last_contact_ns
 
-    renewed = await world.post(WEB_1 + "/renew", status=200)
+    renewed = await rest.post(WEB_1 + "/renew", status=200)
 
-    assert held.last_contact_ns > before
-    assert renewed == {"revision": world.node.revision}
+    assert lease.last_contact_ns > before
+    assert renewed == {"revision": rest.node.revision}
 
 
-async def test_a_drained_instance_can_be_put_back(world: World) -> None:
-    await world.register("web", "web-1")
-    await world.post(f"{WEB_1}/drain", None)
-    assert (await world.get("/api/v1/services/web"))["instances"] == []
+async def test_undrain_restores_the_instance(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
+    await rest.post(f"{WEB_1}/drain", None)
+    assert (await rest.get("/api/v1/services/web"))["instances"] == []
 
-    await world.post(f"{WEB_1}/undrain", None, 200)
+    await rest.post(f"{WEB_1}/undrain", None, 200)
 
-    (back,) = (await world.get("/api/v1/services/web"))["instances"]
+    (back,) = (await rest.get("/api/v1/services/web"))["instances"]
     assert back["health"] == "passing"
 
 
-async def test_unknown_instance_cannot_be_changed(world: World) -> None:
+async def test_unknown_instance_cannot_be_changed(rest: RestHarness) -> None:
     for operation, body in (
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
         ("undrain", None),
     ):
-        problem = await world.post(f"{WEB_1}/{operation}", body, 404)
+        problem = await rest.post(f"{WEB_1}/{operation}", body, 404)
         assert problem["code"] == "unknown-service", operation
-    assert (await world.delete(WEB_1, 404))["code"] == "unknown-service"
+    assert (await rest.delete(WEB_1, 404))["code"] == "unknown-service"
 
-    await world.register("web", "web-2")
+    await rest.register("web", "web-2")
     for operation, body in (
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
         ("undrain", None),
     ):
-        problem = await world.post(f"{WEB_1}/{operation}", body, 404)
+        problem = await rest.post(f"{WEB_1}/{operation}", body, 404)
         assert problem["code"] == "unknown-instance", operation
-    assert (await world.delete(WEB_1, 404))["code"] == "unknown-instance"
+    assert (await rest.delete(WEB_1, 404))["code"] == "unknown-instance"
 
 
-async def test_a_service_with_no_healthy_instance_is_known_and_empty(world: World) -> None:
-    await world.register("web", "web-1")
+async def test_service_without_healthy_instances_is_empty(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
 
-    response = await world.post(WEB_1 + "/health", {"health": "critical", "why": "disk"}, 200)
+    response = await rest.post(WEB_1 + "/health", {"health": "critical", "why": "disk"}, 200)
 
-    assert response == {"revision": world.node.revision}
-    assert (await world.get(of("web")))["instances"] == []
-    (instance,) = (await world.get(of("web") + "?health=any"))["instances"]
+    assert response == {"revision": rest.node.revision}
+    assert (await rest.get(path_of("web")))["instances"] == []
+    (instance,) = (await rest.get(path_of("web") + "?health=any"))["instances"]
     assert (instance["health"], instance["why"]) == ("critical", "disk")
 
 
-async def test_a_service_that_nobody_registered_is_unknown(world: World) -> None:
-    for path in (of("web"), of("web") + "?health=any"):
-        problem = await world.get(path, 404)
+async def test_unknown_service_gets_404(rest: RestHarness) -> None:
+    for path in (path_of("web"), path_of("web") + "?health=any"):
+        problem = await rest.get(path, 404)
         assert problem["code"] == "unknown-service"
         assert "'web'" in problem["detail"]
 
 
-async def test_a_drained_instance_leaves_resolution(world: World) -> None:
-    await world.register("web", "web-1")
-    await world.register("web", "web-2")
+async def test_drained_instance_is_not_resolved(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
+    await rest.register("web", "web-2")
 
-    drained = await world.post(WEB_1 + "/drain", {"deadline": 1}, 200)
+    drained = await rest.post(WEB_1 + "/drain", {"deadline": 1}, 200)
 
-    assert drained == {"revision": world.node.revision, "watchers": 0, "unseen": 0}
-    assert [i["id"] for i in (await world.get(of("web")))["instances"]] == ["web-2"]
-
-
-async def test_a_drain_without_a_body_has_a_deadline_of_its_own(world: World) -> None:
-    await world.register("web", "web-1")
-
-    assert (await world.post(WEB_1 + "/drain", status=200))["unseen"] == 0
+    assert drained == {"revision": rest.node.revision, "watchers": 0, "unseen": 0}
+    assert [i["id"] for i in (await rest.get(path_of("web")))["instances"]] == ["web-2"]
 
 
-async def test_a_removed_instance_is_gone(world: World) -> None:
-    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+async def test_drain_without_body_uses_the_default_deadline(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
 
-    assert await world.delete(WEB_1, 200) == {"revision": world.node.revision}
-    await world.get(of("web"), 404)
-    assert len(world.node.sessions) == 0
+    assert (await rest.post(WEB_1 + "/drain", status=200))["unseen"] == 0
 
 
-async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
-    old = (await world.register("web", "web-1"))["incarnation"]
-    await world.delete(WEB_1, 200)
-    new = (await world.register("web", "web-1"))["incarnation"]
+async def test_deregistration_removes_instance_and_lease(rest: RestHarness) -> None:
+    await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+
+    assert await rest.delete(WEB_1, 200) == {"revision": rest.node.revision}
+    await rest.get(path_of("web"), 404)
+    assert len(rest.node.sessions) == 0
+
+
+async def test_outdated_incarnation_gets_409(rest: RestHarness) -> None:
+    old = (await rest.register("web", "web-1"))["incarnation"]
+    await rest.delete(WEB_1, 200)
+    new = (await rest.register("web", "web-1"))["incarnation"]
 
     refused = [
-        await world.put(WEB_1, {**INSTANCE, "incarnation": old}, 409),
-        await world.post(WEB_1 + "/health", {"health": "critical", "incarnation": old}, 409),
-        await world.delete(f"{WEB_1}?incarnation={old}", 409),
+        await rest.put(WEB_1, {**INSTANCE, "incarnation": old}, 409),
+        await rest.post(WEB_1 + "/health", {"health": "critical", "incarnation": old}, 409),
+        await rest.delete(f"{WEB_1}?incarnation={old}", 409),
     ]
 
     assert {problem["code"] for problem in refused} == {"superseded"}
-    await world.put(WEB_1, {**INSTANCE, "incarnation": new}, 200)
-    await world.delete(f"{WEB_1}?incarnation={new}", 200)
+    await rest.put(WEB_1, {**INSTANCE, "incarnation": new}, 200)
+    await rest.delete(f"{WEB_1}?incarnation={new}", 200)
 
 
 @pytest.mark.parametrize(
     ("method", "path", "body", "message"),
     [
-        ("GET", of("web") + "?health=pasing", None, "Did you mean 'passing'?"),
-        ("GET", of("web") + "?helth=passing", None, "Did you mean 'health'?"),
+        ("GET", path_of("web") + "?health=pasing", None, "Did you mean 'passing'?"),
+        ("GET", path_of("web") + "?helth=passing", None, "Did you mean 'health'?"),
         ("PUT", WEB_1, {"host": "127.1.0.1", "prot": 1}, "Did you mean 'port'?"),
         (
             "PUT",
@@ -307,20 +306,20 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
         ),
     ],
 )
-async def test_a_wrong_word_is_answered_with_those_that_are_allowed(
-    world: World, method: str, path: str, body: object, message: str
+async def test_misspelled_word_gets_a_suggestion(
+    rest: RestHarness, method: str, path: str, body: object, message: str
 ) -> None:
-    assert message in (await world.request(method, path, 400, json=body)).json()["detail"]
+    assert message in (await rest.request(method, path, 400, json=body)).json()["detail"]
 
 
-async def test_every_service_is_listed_in_numbers(world: World) -> None:
-    await world.register("web", "web-1")
-    await world.register("web", "web-2", health="critical")
-    last = await world.register("team-a/orders", "o-1")
+async def test_service_list_has_instance_counts(rest: RestHarness) -> None:
+    await rest.register("web", "web-1")
+    await rest.register("web", "web-2", health="critical")
+    last = await rest.register("team-a/orders", "o-1")
 
-    listed = await world.get("/api/v1/services")
+    listed = await rest.get("/api/v1/services")
     for each in listed["services"]:
-        records = (await world.get(f"{of(each['service'])}?health=any"))["instances"]
+        records = (await rest.get(f"{path_of(each['service'])}?health=any"))["instances"]
         assert each.pop("since_ms") == max(record["since_ms"] for record in records)
     assert listed == {
         "revision": last["revision"],
@@ -334,19 +333,17 @@ async def test_every_service_is_listed_in_numbers(world: World) -> None:
 
 
 @pytest.mark.parametrize("path", ["team-a/orders", "team-a%2Forders", "team-a%2forders"])
-async def test_a_namespace_is_written_before_a_slash_escaped_or_not(
-    world: World, path: str
-) -> None:
-    instance = of(path) + "/instances/o-1"
-    await world.put(instance, INSTANCE, 201)
-    await world.post(instance + "/renew", status=200)
-    await world.post(instance + "/health", {"health": "warning"}, 200)
+async def test_namespace_slash_may_be_percent_encoded(rest: RestHarness, path: str) -> None:
+    instance = path_of(path) + "/instances/o-1"
+    await rest.put(instance, INSTANCE, 201)
+    await rest.post(instance + "/renew", status=200)
+    await rest.post(instance + "/health", {"health": "warning"}, 200)
 
-    for resolved in (of(path), of(path) + "?zone="):
-        assert [i["id"] for i in (await world.get(resolved))["instances"]] == ["o-1"], resolved
-    await world.get(of("orders"), 404)
-    await world.post(instance + "/drain", status=200)
-    await world.delete(instance, 200)
+    for resolved in (path_of(path), path_of(path) + "?zone="):
+        assert [i["id"] for i in (await rest.get(resolved))["instances"]] == ["o-1"], resolved
+    await rest.get(path_of("orders"), 404)
+    await rest.post(instance + "/drain", status=200)
+    await rest.delete(instance, 200)
 
 
 @pytest.mark.parametrize(
@@ -371,44 +368,42 @@ async def test_a_namespace_is_written_before_a_slash_escaped_or_not(
         ("max_stale=1.5", "abc"),
     ],
 )
-async def test_every_condition_must_hold(world: World, query: str, ids: str) -> None:
-    await world.register("web", "a", zone="x", tags=["red"])
-    await world.register(
+async def test_resolve_applies_all_filters(rest: RestHarness, query: str, ids: str) -> None:
+    await rest.register("web", "a", zone="x", tags=["red"])
+    await rest.register(
         "web", "b", zone="x", health="warning", version="2", meta={"team": "core", "a.b": "1"}
     )
-    await world.register("web", "c", tags=["red", "big"])
-    await world.register("web", "d", health="critical")
-    await world.register("web", "e", weight=0)
+    await rest.register("web", "c", tags=["red", "big"])
+    await rest.register("web", "d", health="critical")
+    await rest.register("web", "e", weight=0)
 
-    response = await world.get(f"{of('web')}?{query}")
+    response = await rest.get(f"{path_of('web')}?{query}")
 
     assert "".join(i["id"] for i in response["instances"]) == ids
 
 
-async def test_the_short_way_and_the_long_way_give_the_same_answer(world: World) -> None:
-    await world.register("web", "a", meta={"k": 'v"\\\u2028'})
-    await world.register("web", "b")
+async def test_cached_and_uncached_responses_are_identical(rest: RestHarness) -> None:
+    await rest.register("web", "a", meta={"k": 'v"\\\u2028'})
+    await rest.register("web", "b")
 
-    short = await world.request("GET", of("web"), 200)
-    long = await world.request("GET", of("web") + "?health=resolvable", 200)
+    cached = await rest.request("GET", path_of("web"), 200)
+    uncached = await rest.request("GET", path_of("web") + "?health=resolvable", 200)
 
-    assert short.content == long.content
-    assert short.headers["etag"] == long.headers["etag"]
-    assert short.headers["content-type"] == long.headers["content-type"]
+    assert cached.content == uncached.content
+    assert cached.headers["etag"] == uncached.headers["etag"]
+    assert cached.headers["content-type"] == uncached.headers["content-type"]
 
 
 @pytest.mark.parametrize("query", ["", "?health=any"])
-async def test_an_answer_that_the_client_has_already_is_not_sent_again(
-    world: World, query: str
-) -> None:
-    await world.register("web", "a")
-    path = of("web") + query
-    tag = (await world.request("GET", path, 200)).headers["etag"]
+async def test_unchanged_service_gets_304(rest: RestHarness, query: str) -> None:
+    await rest.register("web", "a")
+    path = path_of("web") + query
+    tag = (await rest.request("GET", path, 200)).headers["etag"]
 
-    await world.register("other", "a")  # moves the revision, and not this service
-    same = await world.request("GET", path, 304, headers={"if-none-match": tag})
-    await world.register("web", "b")
-    changed = await world.request("GET", path, 200, headers={"if-none-match": tag})
+    await rest.register("other", "a")  # This raises the revision, but not the service's.
+    same = await rest.request("GET", path, 304, headers={"if-none-match": tag})
+    await rest.register("web", "b")
+    changed = await rest.request("GET", path, 200, headers={"if-none-match": tag})
 
     assert same.content == b""
     assert same.headers["etag"] == tag
@@ -428,84 +423,84 @@ async def test_an_answer_that_the_client_has_already_is_not_sent_again(
     ],
 )
 @pytest.mark.parametrize("query", ["", "?health=any"])
-async def test_a_tag_that_the_client_has_is_found_however_it_is_written(
-    world: World, query: str, form: str
+async def test_if_none_match_accepts_every_etag_form(
+    rest: RestHarness, query: str, form: str
 ) -> None:
-    await world.register("web", "a")
-    path = of("web") + query
-    weak = (await world.request("GET", path, 200)).headers["etag"]
-    given = form.format(weak=weak, digits=weak[3:-1])
+    await rest.register("web", "a")
+    path = path_of("web") + query
+    weak = (await rest.request("GET", path, 200)).headers["etag"]
+    header = form.format(weak=weak, digits=weak[3:-1])
 
-    await world.request("GET", path, 304, headers={"if-none-match": given})
-    several = [("if-none-match", '"another"'), ("if-none-match", given)]
-    await world.request("GET", path, 304, headers=several)
+    await rest.request("GET", path, 304, headers={"if-none-match": header})
+    several = [("if-none-match", '"another"'), ("if-none-match", header)]
+    await rest.request("GET", path, 304, headers=several)
     for other in ('"another"', 'W/"0"', "", '"*"'):
-        await world.request("GET", path, 200, headers={"if-none-match": other})
+        await rest.request("GET", path, 200, headers={"if-none-match": other})
 
 
-async def test_head_tells_what_get_would(world: World) -> None:
-    await world.register("web", "a")
-    for path in ("/", "/healthz", "/api/v1/services", of("web")):
-        head = await world.request("HEAD", path, 200)
-        got = await world.request("GET", path, 200)
+async def test_head_returns_the_headers_of_get(rest: RestHarness) -> None:
+    await rest.register("web", "a")
+    for path in ("/", "/healthz", "/api/v1/services", path_of("web")):
+        head = await rest.request("HEAD", path, 200)
+        got = await rest.request("GET", path, 200)
         assert head.content == b""
         for name in ("content-type", "content-length", "etag"):
             assert head.headers.get(name) == got.headers.get(name), (path, name)
-    assert (await world.request("HEAD", of("nobody"))).status_code == 404
+    assert (await rest.request("HEAD", path_of("missing"))).status_code == 404
 
 
-# Many changes at once
+# Batches
 
 
-async def test_a_batch_is_one_entry_of_the_log(world: World) -> None:
-    await world.register("web", "old")
-    await world.put(of("web") + "/instances/leased", {"host": "127.1.0.1", "port": 1})
-    before = world.node.revision
+async def test_batch_is_one_log_entry(rest: RestHarness) -> None:
+    await rest.register("web", "old")
+    await rest.put(path_of("web") + "/instances/leased", {"host": "127.1.0.1", "port": 1})
+    before = rest.node.revision
     batch = [
         {"op": "register", "service": "web", "id": "new", **INSTANCE},
         {"op": "register", "service": "api", "id": "new", "host": "127.1.0.1", "port": 1, "ttl": 3},
         {"op": "set_health", "service": "web", "id": "old", "health": "critical", "why": "x"},
         {"op": "renew", "service": "web", "id": "leased"},
-        {"op": "deregister", "service": "web", "id": "nobody"},
+        {"op": "deregister", "service": "web", "id": "missing"},
     ]
 
-    response = await world.post("/api/v1/batch", {"items": batch}, 200)
+    response = await rest.post("/api/v1/batch", {"items": batch}, 200)
 
-    assert response["revision"] == before + 1 == world.node.revision
+    assert response["revision"] == before + 1 == rest.node.revision
     statuses = [result["status"] for result in response["results"]]
     assert statuses == [200, 200, 200, 200, 404]
     assert response["results"][0]["incarnation"] > 0
     assert "incarnation" not in response["results"][2]
     assert response["results"][4]["error"]["code"] == "unknown-instance"
     known = {
-        i["id"]: i["health"] for i in (await world.get(of("web") + "?health=any"))["instances"]
+        i["id"]: i["health"] for i in (await rest.get(path_of("web") + "?health=any"))["instances"]
     }
     assert known == {"old": "critical", "leased": "passing", "new": "passing"}
 
 
-async def test_nothing_of_a_batch_with_an_invalid_item_is_done(world: World) -> None:
+async def test_batch_with_invalid_item_changes_nothing(rest: RestHarness) -> None:
     good = {"op": "register", "service": "web", "id": "a", **INSTANCE}
     bad = {"op": "register", "service": "web", "id": "b", **INSTANCE, "port": 0}
 
-    problem = await world.post("/api/v1/batch", {"items": [good, bad]}, 400)
+    problem = await rest.post("/api/v1/batch", {"items": [good, bad]}, 400)
 
     assert problem["field"] == "items[1].port"
     assert "65535" in problem["detail"]
-    await world.get(of("web"), 404)
+    await rest.get(path_of("web"), 404)
 
 
-async def test_an_empty_batch_does_nothing(world: World) -> None:
-    await world.register("web", "a")
+async def test_empty_batch_changes_nothing(rest: RestHarness) -> None:
+    await rest.register("web", "a")
 
-    response = await world.post("/api/v1/batch", {"items": []}, 200)
+    response = await rest.post("/api/v1/batch", {"items": []}, 200)
 
-    assert response == {"revision": world.node.revision, "results": []}
+    assert response == {"revision": rest.node.revision, "results": []}
 
 
-async def test_a_batch_has_a_limit(world: World) -> None:
+async def test_oversized_batch_gets_400(rest: RestHarness) -> None:
     item = {"op": "renew", "service": "web", "id": "a"}
 
-    problem = await world.post("/api/v1/batch", {"items": [item] * 1001}, 400)
+    problem = await rest.post("/api/v1/batch", {"items": [item] * 1001}, 400)
 
     assert problem["field"] == "items"
     assert "1000" in problem["detail"]
@@ -514,38 +509,33 @@ async def test_a_batch_has_a_limit(world: World) -> None:
 # The node
 
 
-async def test_the_node_says_how_it_is(world: World) -> None:
-    await world.register("web", "a")
+async def test_status_describes_the_node(rest: RestHarness) -> None:
+    await rest.register("web", "a")
 
-    status = await world.get("/api/v1/status")
+    status = await rest.get("/api/v1/status")
 
-    assert status["node"] == world.node.name
+    assert status["node"] == rest.node.name
     assert status["instances"] == 1
     assert status["role"] == "leader"
-    assert status["members"] == list(world.registry.status().members)
+    assert status["members"] == list(rest.registry.status().members)
 
 
-class Leaderless(NodeRegistry):
-    def __init__(self, node: Node) -> None:
-        super().__init__(node)
-        node.problems.add_readiness(lambda: [NodeProblem("NoQuorum", "critical", "no leader")])
+async def test_unready_node_is_alive_but_fails_readyz(rest: RestHarness) -> None:
+    rest.node.problems.add_readiness(lambda: [NodeProblem("NoQuorum", "critical", "no leader")])
 
-
-@pytest.mark.parametrize("registry_class", [Leaderless])
-async def test_a_process_may_be_alive_and_not_ready(world: World) -> None:
-    assert await world.get("/healthz") == {"status": "alive"}
-    problem = await world.get("/readyz", 503)
+    assert await rest.get("/healthz") == {"status": "alive"}
+    problem = await rest.get("/readyz", 503)
     assert problem["code"] == "not-ready"
     assert problem["retryable"] is True
     assert "no leader" in problem["detail"]
 
 
-async def test_a_node_that_takes_writes_is_ready(world: World) -> None:
-    assert await world.get("/readyz") == {"status": "ready"}
+async def test_writable_node_is_ready(rest: RestHarness) -> None:
+    assert await rest.get("/readyz") == {"status": "ready"}
 
 
-async def test_the_page_asks_nothing_of_anybody_else(world: World) -> None:
-    page = await world.request("GET", "/", 200)
+async def test_console_page_loads_no_external_resources(rest: RestHarness) -> None:
+    page = await rest.request("GET", "/", 200)
 
     assert page.headers["content-type"].startswith("text/html")
     assert "default-src 'none'" in page.headers["content-security-policy"]
@@ -556,19 +546,24 @@ async def test_the_page_asks_nothing_of_anybody_else(world: World) -> None:
 
 
 @pytest.mark.parametrize("health", ["starting", "passing", "warning", "critical", "draining"])
-async def test_every_health_can_be_reported(world: World, health: Health) -> None:
-    await world.register("web", "web-1")
+async def test_every_health_can_be_reported(rest: RestHarness, health: Health) -> None:
+    await rest.register("web", "web-1")
 
-    await world.post(WEB_1 + "/health", {"health": health}, 200)
+    await rest.post(WEB_1 + "/health", {"health": health}, 200)
 
-    record = world.registry.unfiltered.record("web", "web-1")
+    record = rest.registry.unfiltered.record("web", "web-1")
     assert record.health == health
 
 
-async def test_answers_are_json_also_to_the_last_byte(world: World) -> None:
-    await world.register("web", "a", meta={"k": "\x00\x1f\u2029</script>"})
+async def test_responses_are_valid_json_despite_control_characters(rest: RestHarness) -> None:
+    await rest.register("web", "a", meta={"k": "\x00\x1f\u2029</script>"})
 
-    for path in (of("web"), of("web") + "?health=any", "/api/v1/services", "/openapi.json"):
-        response = await world.request("GET", path, 200)
+    for path in (
+        path_of("web"),
+        path_of("web") + "?health=any",
+        "/api/v1/services",
+        "/openapi.json",
+    ):
+        response = await rest.request("GET", path, 200)
         assert response.headers["content-type"] == "application/json"
         json.loads(response.content)

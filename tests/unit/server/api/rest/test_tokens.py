@@ -6,14 +6,13 @@ from base64 import b64encode
 import httpx2
 import pytest
 
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
-TOKEN = token_of(bytes(32))
-ORDERS = token_of(b"o" * 32)
 PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"]
 
 
@@ -21,16 +20,7 @@ def basic(token: str) -> dict[str, str]:
     return {"Authorization": "Basic " + b64encode(f"ann:{token}".encode()).decode()}
 
 
-async def enforce(server: Mounted) -> None:
-    handle = server.features.identities.handle
-    await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
-    PRINCIPAL.set(principal_of(server.server.node, TOKEN))
-    grants = Grants(register=("orders",), resolve=("*",))
-    await handle(AccessRequest("allow", "orders", grants, sha256_of(ORDERS)))
-    await handle(AccessRequest("enforce"))
-
-
-async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server: Mounted) -> None:
+async def test_enforced_registry_requires_a_token_on_every_api(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     await server.request(PATHS[0])
     await enforce(server)
@@ -41,19 +31,23 @@ async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server:
             await server.request(path, status, method=method)
             await server.request(path, status, method=method, headers={"X-Consul-Token": "unknown"})
             await server.request(path, status, method=method, headers={"Authorization": "Basic %"})
-    await server.request("/v1/catalog/services", headers=basic(ORDERS))
-    await server.request("/v1/kv/a", 403, headers=basic(ORDERS))
+    await server.request("/v1/catalog/services", headers=basic(ORDERS_TOKEN))
+    await server.request("/v1/kv/a", 403, headers=basic(ORDERS_TOKEN))
     await server.request("/healthz")
     await server.request("/readyz")
 
 
 @pytest.mark.parametrize(
     "headers",
-    [{"X-Consul-Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, basic(TOKEN)],
+    [
+        {"X-Consul-Token": ADMIN_TOKEN},
+        {"Authorization": f"Bearer {ADMIN_TOKEN}"},
+        basic(ADMIN_TOKEN),
+    ],
     ids=["consul", "bearer", "basic"],
 )
-async def test_an_admin_reads_and_writes_over_http(
-    server: Mounted, headers: dict[str, str]
+async def test_admin_token_is_accepted_in_every_header(
+    server: LocalServer, headers: dict[str, str]
 ) -> None:
     await enforce(server)
 
@@ -68,17 +62,17 @@ async def test_an_admin_reads_and_writes_over_http(
     assert "orders" in (await server.request("/v1/catalog/services", headers=headers)).json()
 
 
-async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
+async def test_token_in_url_is_rejected(server: LocalServer) -> None:
     await enforce(server)
 
-    refused = await server.request(f"/v1/catalog/services?token={TOKEN}", 403)
+    refused = await server.request(f"/v1/catalog/services?token={ADMIN_TOKEN}", 403)
 
     assert "in the URL" in refused.text
-    assert TOKEN not in refused.text
+    assert ADMIN_TOKEN not in refused.text
 
 
 async def test_anonymous_grants_depend_on_client_address(
-    server: Mounted,
+    server: LocalServer,
 ) -> None:
     await server.register("orders", "o-1")
     await server.register("pay", "p-1")
@@ -98,16 +92,15 @@ async def test_anonymous_grants_depend_on_client_address(
     await server.request("/v1/health/service/orders", 403)
 
 
-async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) -> None:
+async def test_blocking_query_ends_when_its_token_is_revoked(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     await enforce(server)
-    headers = basic(ORDERS)
+    headers = basic(ORDERS_TOKEN)
     index = (await server.request("/v1/health/service/orders", headers=headers)).headers
     path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
     waiting = asyncio.create_task(server.client.get(path, headers=headers))
-    watches = server.server.node.observers.watches
-    while not len(watches):
-        await asyncio.sleep(0.001)
+    watches = server.node.observers.watches
+    await wait_until(lambda: len(watches), "the query is blocked")
 
     rotated = sha256_of(token_of(b"n" * 32))
     await server.features.identities.handle(
@@ -117,10 +110,10 @@ async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) 
     await server.features.identities.handle(AccessRequest("revoke", "orders"))
 
     with pytest.raises(httpx2.RemoteProtocolError):
-        await asyncio.wait_for(waiting, 10)
+        await waiting
 
 
-async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> None:
+async def test_anonymous_stream_ends_when_grants_are_enforced(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     async with server.client.stream("GET", "/api/v1/watch") as stream:
         lines = stream.aiter_lines()
@@ -129,12 +122,11 @@ async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> 
         await enforce(server)
 
         with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
-            async with asyncio.timeout(10):
-                while True:
-                    await anext(lines)
+            while True:
+                await anext(lines)
 
 
-async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -> None:
+async def test_admin_stream_ends_when_the_identity_is_revoked(server: LocalServer) -> None:
     await enforce(server)
     handle = server.features.identities.handle
     bob = token_of(b"b" * 32)
@@ -150,33 +142,32 @@ async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -
         await handle(AccessRequest("revoke", "bob"))
 
         with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
-            async with asyncio.timeout(10):
-                while True:
-                    await anext(lines)
+            while True:
+                await anext(lines)
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_connection_does_not_keep_a_principal_for_another_or_a_revoked_token(
-    server: Mounted, method: str
+async def test_cached_principal_is_not_reused_for_another_token(
+    server: LocalServer, method: str
 ) -> None:
     await server.register("orders", "o-1")
     await enforce(server)
     path, handle = "/api/v1/services/orders", server.features.identities.handle
 
-    for headers, status in [(basic(ORDERS), 200), ({}, 401), (basic("other"), 401)] * 2:
+    for headers, status in [(basic(ORDERS_TOKEN), 200), ({}, 401), (basic("other"), 401)] * 2:
         await server.request(path, status, method=method, headers=headers)
-    await server.request(path, method=method, headers=basic(ORDERS))
+    await server.request(path, method=method, headers=basic(ORDERS_TOKEN))
     await handle(AccessRequest("revoke", "orders"))
 
-    await server.request(path, 401, method=method, headers=basic(ORDERS))
+    await server.request(path, 401, method=method, headers=basic(ORDERS_TOKEN))
 
 
-async def test_stream_sends_nothing_after_the_revocation(server: Mounted) -> None:
+async def test_stream_sends_nothing_after_the_revocation(server: LocalServer) -> None:
     await enforce(server)
     instance = {"host": "127.0.0.1", "port": 9, "ttl": 600}
     path = "/api/v1/services/orders/instances/o-1"
-    await server.request(path, 201, method="PUT", headers=basic(ORDERS), json=instance)
-    async with server.client.stream("GET", "/api/v1/watch", headers=basic(ORDERS)) as stream:
+    await server.request(path, 201, method="PUT", headers=basic(ORDERS_TOKEN), json=instance)
+    async with server.client.stream("GET", "/api/v1/watch", headers=basic(ORDERS_TOKEN)) as stream:
         lines = stream.aiter_lines()
         while "o-1" not in await anext(lines):
             pass

@@ -1,16 +1,16 @@
 """Tests specific to the incremental (delta) xDS protocol."""
 
-from tests.unit.server.api.xds.world import World
+from tests.unit.server.api.xds.fakes import FakeResources
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, Kind
 from waypost._server.api.xds.stream import size_of
 
 
 class Stream(DeltaStream):
-    """A stream whose client takes everything."""
+    """A stream whose client acknowledges every response."""
 
     def respond_to(self, kind: Kind, request: DeltaRequest) -> tuple[list[str], list[str]] | None:
-        """What a request is answered with: the resources, and what is gone."""
+        """Send a request, and return the names of the sent and the removed resources."""
         self.receive(request)
         response = self.take()
         if response is None:
@@ -20,8 +20,8 @@ class Stream(DeltaStream):
         return [resource.name for resource in response.resources], response.removed
 
 
-def test_one_that_comes_back_is_told_what_differs() -> None:
-    stream = Stream(World("same", "newer", "new"))
+def test_reconnect_gets_only_differences_to_initial_versions() -> None:
+    stream = Stream(FakeResources("same", "newer", "new"))
     versions = {"same": "only", "newer": "old", "gone": "only"}
 
     received = stream.respond_to(CDS, DeltaRequest(CDS, initial=versions))
@@ -30,69 +30,69 @@ def test_one_that_comes_back_is_told_what_differs() -> None:
     assert (sorted(received[0]), received[1]) == (["new", "newer"], ["gone"])
 
 
-def test_one_that_comes_back_and_knows_everything_is_told_so_once() -> None:
-    stream = Stream(World("same"))
+def test_up_to_date_reconnect_gets_one_empty_response() -> None:
+    stream = Stream(FakeResources("same"))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, initial={"same": "only"})) == ([], [])
 
 
 def test_repeated_subscription_resends_resource() -> None:
-    stream = Stream(World("orders"))
+    stream = Stream(FakeResources("orders"))
 
     for _ in range(2):
         assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
 
 
 def test_subscribe_wins_over_unsubscribe_in_the_same_request() -> None:
-    world = World("orders")
-    stream = Stream(world)
+    resources = FakeResources("orders")
+    stream = Stream(resources)
     stream.respond_to(EDS, DeltaRequest(EDS, ("orders",)))
 
     assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",), ("orders",))) == (["orders"], [])
-    world.services["orders"] = 2
+    resources.services["orders"] = 2
     assert stream.touch(["orders"])
 
 
-def test_unsubscribed_resource_is_resent_if_the_wildcard_covers_it() -> None:
-    stream = Stream(World("orders", "billing"))
+def test_unsubscribed_resource_is_resent_under_a_wildcard() -> None:
+    stream = Stream(FakeResources("orders", "billing"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders")))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("orders",))) == (["orders"], [])
 
 
-def test_unsubscribed_resource_is_removed_unless_the_wildcard_covers_it() -> None:
-    stream = Stream(World("orders"))
+def test_unsubscribed_resource_outside_wildcard_is_removed() -> None:
+    stream = Stream(FakeResources("orders"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "billing")))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("billing",))) == ([], ["billing"])
 
 
 def test_invalid_service_name_is_reported_removed_once() -> None:
-    stream = Stream(World())
+    stream = Stream(FakeResources())
 
     assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders:http",))) == ([], ["orders:http"])
     assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
 
 
-def test_a_wildcard_that_is_asked_for_again_is_told_again() -> None:
-    world = World("orders", "billing")
-    stream = Stream(world)
+def test_repeated_wildcard_resends_all_resources() -> None:
+    resources = FakeResources("orders", "billing")
+    stream = Stream(resources)
 
     for _ in range(3):
         assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders", "billing"], [])
-    del world.services["billing"]
+    del resources.services["billing"]
     assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], ["billing"])
 
 
-def test_a_wildcard_that_was_never_named_is_told_again_when_it_is() -> None:
-    stream = Stream(World("orders"))
+def test_explicit_wildcard_after_implicit_resends_resources() -> None:
+    stream = Stream(FakeResources("orders"))
     stream.respond_to(CDS, DeltaRequest(CDS))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], [])
 
 
-def test_a_wildcard_beside_names_is_told_again_with_them() -> None:
-    stream = Stream(World("orders", "billing"))
+def test_repeated_wildcard_also_resends_named_resources() -> None:
+    stream = Stream(FakeResources("orders", "billing"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders:80")))
 
     received = stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
@@ -101,8 +101,8 @@ def test_a_wildcard_beside_names_is_told_again_with_them() -> None:
     assert (sorted(received[0]), received[1]) == (["billing", "orders", "orders:80"], [])
 
 
-def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None:
-    stream = Stream(World("orders", "billing"))
+def test_resubscribed_wildcard_resends_all_resources() -> None:
+    stream = Stream(FakeResources("orders", "billing"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders")))
     assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("*",))) is None
     assert not stream.touch(["billing"])
@@ -113,15 +113,15 @@ def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None
     assert (sorted(received[0]), received[1]) == (["billing", "orders"], [])
 
 
-def test_one_that_left_and_asks_for_the_wildcard_at_once_is_told_whole() -> None:
-    stream = Stream(World("orders"))
+def test_wildcard_dropped_and_added_together_resends_all() -> None:
+    stream = Stream(FakeResources("orders"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",), ("*",))) == (["orders"], [])
 
 
 def test_dropped_names_count_until_they_are_processed() -> None:
-    stream = Stream(World())
+    stream = Stream(FakeResources())
     for name in ("a", "b", "c"):
         stream.receive(DeltaRequest(EDS, (name,)))
         stream.receive(DeltaRequest(EDS, unsubscribe=(name,)))
@@ -132,7 +132,7 @@ def test_dropped_names_count_until_they_are_processed() -> None:
 
 
 def test_initial_versions_count_until_they_are_processed() -> None:
-    stream = Stream(World())
+    stream = Stream(FakeResources())
     stream.receive(DeltaRequest(CDS, initial={"gone": "only"}))
     assert stream.size == size_of(["gone"])
 
@@ -141,7 +141,7 @@ def test_initial_versions_count_until_they_are_processed() -> None:
 
 
 def test_step_has_fewer_names_if_they_are_long() -> None:
-    stream = Stream(World())
+    stream = Stream(FakeResources())
     stream.receive(DeltaRequest(EDS, tuple(f"{number:04000}" for number in range(100))))
 
     assert 0 < len(stream.due()) < 10

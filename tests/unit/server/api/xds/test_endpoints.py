@@ -1,3 +1,5 @@
+"""Tests for converting instances into xDS endpoints and localities."""
+
 import random
 
 from hypothesis import given
@@ -16,7 +18,7 @@ from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Record, resolvable
 
 
-def test_each_health_is_told_in_the_words_of_xds() -> None:
+def test_health_maps_to_xds_status() -> None:
     records = [
         record("a", "10.0.0.1", health="passing"),
         record("b", "10.0.0.2", health="warning"),
@@ -39,13 +41,13 @@ def test_each_health_is_told_in_the_words_of_xds() -> None:
     }
 
 
-def test_a_suspect_is_the_last_resort() -> None:
+def test_suspect_is_the_last_resort() -> None:
     records = [record("a", suspect=True), record("b", "10.0.0.2", health="critical")]
 
     assert [endpoint.health for endpoint in at_once(endpoints_of(records))] == [HEALTHY, UNHEALTHY]
 
 
-def test_of_two_with_one_address_the_healthy_counts_and_else_the_newer() -> None:
+def test_duplicate_address_prefers_healthy_then_newer() -> None:
     stale = record("a", health="critical", revision=9)
     back = record("b", revision=3)
     newer = record("c", revision=4, weight=7)
@@ -54,13 +56,13 @@ def test_of_two_with_one_address_the_healthy_counts_and_else_the_newer() -> None
     assert [e.weight for e in at_once(endpoints_of([back, newer]))] == [7]
 
 
-def test_a_host_name_is_left_out_and_addresses_have_one_form() -> None:
+def test_host_names_are_omitted_and_addresses_normalized() -> None:
     assert numeric("db.internal") == numeric("fe80::1%eth0") == ""
     assert numeric("0:0:0:0:0:0:0:1") == "::1"
     assert at_once(endpoints_of([record("a", "db.internal")])) == []
 
 
-def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
+def test_most_common_weight_of_a_zone_has_no_sub_zone() -> None:
     records = [
         record("a", "10.0.0.1", weight=5, zone="north"),
         record("b", "10.0.0.2", weight=1, zone="north"),
@@ -76,7 +78,7 @@ def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
     assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
 
 
-def test_an_unknown_weight_is_the_mean_and_fractions_keep_their_ratio() -> None:
+def test_missing_weight_is_the_mean_and_fractions_are_scaled() -> None:
     known = [record("a", "10.0.0.1", weight=2), record("b", "10.0.0.2", weight=4)]
     unknown = record("c", "10.0.0.3")
     halves = [record("a", "10.0.0.1", weight=0.5), record("b", "10.0.0.2", weight=1.5)]
@@ -124,7 +126,7 @@ def test_localities_are_valid_for_every_client(records: list[Record], rng: rando
     assert at_once(localities_of(at_once(endpoints_of(shuffled)))) == localities
 
 
-def test_the_weights_of_a_hundred_thousand_fit() -> None:
+def test_weights_of_100000_endpoints_fit_in_32_bits() -> None:
     records = [
         record(f"i{n}", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}", weight=65_535.0)
         for n in range(100_000)

@@ -1,3 +1,5 @@
+"""Tests for converting between service names and xDS resource names."""
+
 import pytest
 
 from waypost._server.api.xds.names import name_of, service_of
@@ -14,7 +16,7 @@ from waypost._server.api.xds.names import name_of, service_of
         ("orders.team-a:443", "team-a/orders"),
     ],
 )
-def test_a_target_names_a_service(requested: str, service: str) -> None:
+def test_resource_name_maps_to_its_service(requested: str, service: str) -> None:
     assert service_of(requested) == service
 
 
@@ -27,6 +29,6 @@ def test_invalid_resource_name_maps_to_no_service(requested: str) -> None:
 
 
 @pytest.mark.parametrize("service", ["orders", "team-a/orders", "my_app.v2", "a:80", "*", "50%"])
-def test_the_name_of_a_service_leads_back_to_it(service: str) -> None:
+def test_service_name_round_trips(service: str) -> None:
     assert "/" not in name_of(service)
     assert service_of(name_of(service)) == service

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.xds.world import KINDS, Client, World
+from tests.unit.server.api.xds.fakes import KINDS, Client, FakeResources
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
 from waypost._server.api.xds.sotw import SotwStream
@@ -16,31 +16,31 @@ Protocol = type[SotwStream] | type[DeltaStream]
 
 
 def client_of(protocol: Protocol, *services: str) -> Client:
-    world = World(*services)
-    return Client(world, protocol(world))
+    resources = FakeResources(*services)
+    return Client(resources, protocol(resources))
 
 
 def chain(client: Client, *names: str) -> None:
-    """Ask as gRPC does, one type after the other."""
+    """Subscribe to one type after another, as gRPC does."""
     for kind in (LDS, RDS, CDS, EDS):
         client.request(kind, *names)
         client.settle()
 
 
 @BOTH
-def test_a_client_that_asks_is_told_and_what_it_took_is_not_told_again(protocol: Protocol) -> None:
+def test_acknowledged_resources_are_not_resent(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
 
     chain(client, "orders")
 
     assert client.have == {LDS: {"orders": "only"}, RDS: {"orders": "only"},
                            CDS: {"orders": "only"}, EDS: {"orders": "v1"}}  # fmt: skip
-    client.stream.touch(["orders"])  # the service changed, and nothing that is told of it
+    client.stream.touch(["orders"])  # The service has changed, but its resources have not.
     assert client.settle() == []
 
 
 @BOTH
-def test_a_change_is_told_to_those_whom_it_concerns(protocol: Protocol) -> None:
+def test_change_is_sent_only_to_subscribers(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
     chain(client, "orders")
 
@@ -51,7 +51,7 @@ def test_a_change_is_told_to_those_whom_it_concerns(protocol: Protocol) -> None:
 
 
 @BOTH
-def test_one_that_does_not_answer_is_told_the_latest_once_it_does(protocol: Protocol) -> None:
+def test_changes_before_an_ack_are_coalesced(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
     chain(client, "orders")
 
@@ -66,7 +66,7 @@ def test_one_that_does_not_answer_is_told_the_latest_once_it_does(protocol: Prot
 
 
 @BOTH
-def test_simultaneous_requests_are_answered_in_dependency_order(
+def test_responses_follow_dependency_order(
     protocol: Protocol,
 ) -> None:
     client = client_of(protocol, "orders")
@@ -80,7 +80,7 @@ def test_simultaneous_requests_are_answered_in_dependency_order(
 
 
 @BOTH
-def test_a_service_that_goes_and_comes_back_changes_its_endpoints_only(protocol: Protocol) -> None:
+def test_removing_and_adding_a_service_changes_only_endpoints(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
     chain(client, "orders")
 
@@ -110,14 +110,14 @@ def test_resubscribing_resends_resource(protocol: Protocol, kind: str) -> None:
 
 
 @BOTH
-def test_resubscribing_during_an_in_flight_response_resends_resource(protocol: Protocol) -> None:
+def test_resubscribing_during_a_response_resends_resource(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
     client.request(EDS, "orders", "billing")
     client.settle()
 
     client.change("billing", 2)
     client.push()
-    client.request(EDS, less=("orders",))  # crosses it
+    client.request(EDS, less=("orders",))  # This request crosses the response.
     client.request(EDS, "orders")
     client.settle()
 
@@ -125,10 +125,10 @@ def test_resubscribing_during_an_in_flight_response_resends_resource(protocol: P
 
 
 @BOTH
-def test_unsubscribed_resource_stays_only_if_the_wildcard_lists_it(protocol: Protocol) -> None:
+def test_unsubscribed_resource_stays_only_under_a_wildcard(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
-    client.request(CDS, "orders", "unheard-of", wildcard=True)
-    client.request(CDS, less=("orders", "unheard-of"))
+    client.request(CDS, "orders", "unknown", wildcard=True)
+    client.request(CDS, less=("orders", "unknown"))
 
     client.settle()
 
@@ -136,7 +136,7 @@ def test_unsubscribed_resource_stays_only_if_the_wildcard_lists_it(protocol: Pro
 
 
 @BOTH
-def test_a_wildcard_ends_when_the_client_says_so(protocol: Protocol) -> None:
+def test_unsubscribing_ends_the_wildcard(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
     client.request(CDS, "orders", wildcard=True)
     client.settle()
@@ -151,7 +151,7 @@ def test_a_wildcard_ends_when_the_client_says_so(protocol: Protocol) -> None:
 
 
 @BOTH
-def test_a_wildcard_follows_the_services_that_come_and_go(protocol: Protocol) -> None:
+def test_wildcard_follows_added_and_removed_services(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "team-a/billing")
     client.request(CDS)
     client.settle()
@@ -173,7 +173,7 @@ def test_wildcard_for_listeners_gets_no_empty_response(protocol: Protocol) -> No
 
 
 @BOTH
-def test_a_refusal_names_what_was_refused_and_is_not_sent_again(protocol: Protocol) -> None:
+def test_nack_names_the_resources_and_causes_no_resend(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
     client.request(EDS, "orders")
     client.serve()
@@ -190,7 +190,7 @@ def test_a_refusal_names_what_was_refused_and_is_not_sent_again(protocol: Protoc
 
 
 @BOTH
-def test_an_answer_to_an_older_response_says_nothing(protocol: Protocol) -> None:
+def test_nack_with_an_outdated_nonce_is_ignored(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
     client.request(EDS, "orders")
     client.serve()
@@ -204,11 +204,11 @@ def test_an_answer_to_an_older_response_says_nothing(protocol: Protocol) -> None
     client.change("orders", 3)
 
     assert refusal is None
-    assert client.stream.take() is None  # the latest one is still to be answered
+    assert client.stream.take() is None  # The latest response still awaits its ACK.
 
 
 @BOTH
-def test_a_type_that_is_not_served_is_not_answered(protocol: Protocol) -> None:
+def test_unsupported_type_gets_no_response(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
 
     client.request("type.googleapis.com/envoy.service.runtime.v3.Runtime", "x")
@@ -221,7 +221,7 @@ def test_a_type_that_is_not_served_is_not_answered(protocol: Protocol) -> None:
 def test_large_endpoint_response_is_split_into_chunks(protocol: Protocol) -> None:
     names = [f"s{n}" for n in range(10)]
     client = client_of(protocol, *names)
-    client.world.size = RESPONSE_BYTES_MAX // 3
+    client.resources.size = RESPONSE_BYTES_MAX // 3
 
     client.request(EDS, *names)
     received = client.settle()
@@ -241,13 +241,13 @@ def test_number_of_subscribed_names_is_limited(protocol: Protocol) -> None:
 
 
 @BOTH
-def test_everything_is_looked_at_again_when_the_registry_jumps(protocol: Protocol) -> None:
+def test_touch_all_resynchronizes_every_resource(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
     client.request(CDS)
     client.request(EDS, "orders", "billing")
     client.settle()
 
-    client.world.services = {"orders": 1, "users": 1}
+    client.resources.services = {"orders": 1, "users": 1}
     client.stream.touch_all()
 
     received = client.settle()
@@ -258,15 +258,15 @@ def test_everything_is_looked_at_again_when_the_registry_jumps(protocol: Protoco
 
 services = st.sampled_from(["a", "n/c"])
 requested = st.sampled_from(["a", "c.n", "a:80", "no.such.thing"])
-kinds = st.sampled_from([CDS, EDS])  # one of either sort
+kinds = st.sampled_from([CDS, EDS])  # CDS sends the full state, and EDS does not.
 steps = st.lists(
     st.one_of(
         st.tuples(st.just("change"), services, st.integers(0, 3)),
-        st.tuples(st.just("ask"), kinds, requested),
-        st.tuples(st.just("leave"), kinds, requested),
+        st.tuples(st.just("subscribe"), kinds, requested),
+        st.tuples(st.just("unsubscribe"), kinds, requested),
         st.just(("settle",)),
         st.just(("serve",)),
-        st.just(("hear",)),
+        st.just(("receive",)),
         st.just(("push",)),
     ),
     max_size=60,
@@ -274,13 +274,13 @@ steps = st.lists(
 
 
 @BOTH
-@pytest.mark.parametrize("at_once", [1, NAMES_AT_ONCE])
+@pytest.mark.parametrize("names_per_step", [1, NAMES_AT_ONCE])
 @given(wildcard=st.booleans(), steps=steps)
 def test_client_converges_under_any_interleaving(
-    protocol: Protocol, at_once: int, wildcard: bool, steps: list[tuple[str, ...]]
+    protocol: Protocol, names_per_step: int, wildcard: bool, steps: list[tuple[str, ...]]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("waypost._server.api.xds.stream.NAMES_AT_ONCE", at_once)
+        patch.setattr("waypost._server.api.xds.stream.NAMES_AT_ONCE", names_per_step)
         check_convergence(client_of(protocol, "a"), wildcard, steps)
 
 
@@ -291,15 +291,15 @@ def check_convergence(client: Client, wildcard: bool, steps: list[tuple[str, ...
         match step:
             case ("change", service, version):
                 client.change(service, int(version))
-            case ("ask", kind, name):
+            case ("subscribe", kind, name):
                 if name not in client.names.get(kind, ()):
                     client.request(kind, name)
-            case ("leave", kind, name):
+            case ("unsubscribe", kind, name):
                 if name in client.names.get(kind, ()):
                     client.request(kind, less=(name,))
             case ("serve",) if client.requests:
                 client.serve()
-            case ("hear",) if client.responses:
+            case ("receive",) if client.responses:
                 client.receive()
             case ("settle",):
                 client.settle()
@@ -312,9 +312,11 @@ def check_convergence(client: Client, wildcard: bool, steps: list[tuple[str, ...
     for kind in KINDS:
         names = dict.fromkeys(name for name in client.names.get(kind, ()) if name != "*")
         if wildcard and kind == CDS:
-            names.update(dict.fromkeys(client.world.names()))
-        there = {n: r.version for n in names if (r := client.world.find(kind, n)) is not None}
-        assert client.have[kind] == there, kind
+            names.update(dict.fromkeys(client.resources.names()))
+        expected = {
+            n: r.version for n in names if (r := client.resources.find(kind, n)) is not None
+        }
+        assert client.have[kind] == expected, kind
 
 
 @BOTH
@@ -326,7 +328,7 @@ def test_large_wildcard_is_built_in_steps(protocol: Protocol) -> None:
     assert len(client.stream.due()) == NAMES_AT_ONCE
     responses = client.settle()
 
-    assert list(client.have[CDS]) == client.world.names()
+    assert list(client.have[CDS]) == client.resources.names()
     assert len(responses) == (1 if protocol is SotwStream else 4)
 
 
@@ -345,5 +347,5 @@ def test_constant_changes_do_not_hold_back_responses(protocol: Protocol) -> None
             client.responses.append(response)
             client.receive()
 
-    assert sorted(client.have[CDS]) == sorted(client.world.names())
+    assert sorted(client.have[CDS]) == sorted(client.resources.names())
     assert list(client.have[EDS]) == ["orders"]

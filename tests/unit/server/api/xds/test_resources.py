@@ -54,7 +54,7 @@ def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
     return message
 
 
-def test_a_listener_leads_to_the_routes_and_has_the_filter_that_grpc_needs() -> None:
+def test_listener_has_routes_and_the_router_filter() -> None:
     listener = read(LDS, "orders.team-a:80", "team-a/orders")
     manager = http_connection_manager_pb2.HttpConnectionManager()
 
@@ -65,7 +65,7 @@ def test_a_listener_leads_to_the_routes_and_has_the_filter_that_grpc_needs() -> 
     assert [each.name for each in manager.http_filters] == ["router"]
 
 
-def test_the_routes_lead_everything_to_the_cluster() -> None:
+def test_default_route_leads_to_the_cluster() -> None:
     (host,) = read(RDS, "orders.team-a", "team-a/orders").virtual_hosts
 
     assert list(host.domains) == ["*"]
@@ -75,7 +75,7 @@ def test_the_routes_lead_everything_to_the_cluster() -> None:
     assert route.route.cluster == "orders.team-a"
 
 
-def test_a_cluster_takes_its_endpoints_from_the_same_stream() -> None:
+def test_cluster_gets_its_endpoints_over_ads() -> None:
     cluster = read(CDS, "orders.team-a", "team-a/orders")
 
     assert cluster.type == cluster_pb2.Cluster.EDS
@@ -104,7 +104,7 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
     assert received == [("10.0.0.1", 8080, 1, 2), ("10.0.0.2", 8080, 3, 2), ("::1", 8080, 1, 3)]
 
 
-def test_no_zone_is_a_locality_without_names_and_not_none() -> None:
+def test_instance_without_zone_has_an_empty_locality() -> None:
     resource = encode_resource(
         EDS, "orders", "orders", at_once(assignments_of([record("a")], None))
     )
@@ -120,7 +120,7 @@ def test_no_zone_is_a_locality_without_names_and_not_none() -> None:
 
 
 @pytest.mark.parametrize("kind", IN_ORDER)
-def test_a_version_is_that_of_the_content(kind: str) -> None:
+def test_version_depends_only_on_content(kind: str) -> None:
     versions = {
         encode_resource(kind, "orders", "orders", at_once(assignments_of(records, None))).version
         for records in (RECORDS, RECORDS[::-1], RECORDS[:1])
@@ -129,17 +129,17 @@ def test_a_version_is_that_of_the_content(kind: str) -> None:
     assert len(versions) == (2 if kind == EDS else 1)
 
 
-def test_responses_are_read_as_they_were_meant() -> None:
-    # Lengths around those at which a length takes one byte more.
+def test_responses_decode_with_the_generated_classes() -> None:
+    # These sizes lie around the points at which a length prefix needs another byte.
     some = [encode_resource(RDS, "o" * n, "orders") for n in (1, 30, 63)]
     many = [record(f"i{n}", f"10.0.{n >> 8}.{n & 255}") for n in range(1_000)]
     some.append(encode_resource(EDS, "orders", "orders", at_once(assignments_of(many, None))))
 
-    whole = discovery_pb2.DiscoveryResponse.FromString(
+    sotw = discovery_pb2.DiscoveryResponse.FromString(
         b"".join(encode_sotw(Response(RDS, "7", some), "c.12"))
     )
-    assert (whole.version_info, whole.nonce, whole.type_url) == ("c.12", "7", RDS)
-    assert [each.SerializeToString() for each in whole.resources] == [each.body for each in some]
+    assert (sotw.version_info, sotw.nonce, sotw.type_url) == ("c.12", "7", RDS)
+    assert [each.SerializeToString() for each in sotw.resources] == [each.body for each in some]
 
     delta = discovery_pb2.DeltaDiscoveryResponse.FromString(
         b"".join(encode_delta(Response(RDS, "7", some, ["x", "y"]), "c.12"))
@@ -151,9 +151,9 @@ def test_responses_are_read_as_they_were_meant() -> None:
     assert list(delta.removed_resources) == ["x", "y"]
 
 
-def test_requests_are_read_whole() -> None:
+def test_requests_decode_with_all_fields() -> None:
     error = status_pb2.Status(code=3, message="no")
-    whole = discovery_pb2.DiscoveryRequest(
+    sotw = discovery_pb2.DiscoveryRequest(
         type_url=LDS, resource_names=["a", "b"], response_nonce="3", version_info="c.9",
         error_detail=error, node={"id": "n1", "user_agent_name": "envoy"},
     )  # fmt: skip
@@ -162,7 +162,7 @@ def test_requests_are_read_whole() -> None:
         initial_resource_versions={"c": "1"}, response_nonce="3",
     )  # fmt: skip
 
-    assert decode_sotw(whole.SerializeToString()) == (
+    assert decode_sotw(sotw.SerializeToString()) == (
         SotwRequest(LDS, ("a", "b"), "3", "c.9", "no"), "n1 envoy",
     )  # fmt: skip
     assert decode_delta(delta.SerializeToString()) == (

@@ -2,33 +2,33 @@
 
 import pytest
 
-from tests.unit.server.api.xds.world import World
+from tests.unit.server.api.xds.fakes import FakeResources
 from waypost._server.api.xds.resources import CDS, EDS, Kind
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 
 
 def resource_names(stream: SotwStream, request: SotwRequest) -> list[str] | None:
-    """What a request is answered with."""
+    """Send a request, and return the names in its response."""
     stream.receive(request)
     response = stream.take()
     return None if response is None else [resource.name for resource in response.resources]
 
 
 @pytest.mark.parametrize(("kind", "names"), [(CDS, ()), (CDS, ("*",)), (EDS, ("orders",))])
-@pytest.mark.parametrize("takes", [True, False])
+@pytest.mark.parametrize("acknowledges", [True, False])
 def test_repeated_initial_request_resends_all_resources(
-    kind: Kind, names: tuple[str, ...], takes: bool
+    kind: Kind, names: tuple[str, ...], acknowledges: bool
 ) -> None:
-    stream = SotwStream(World("orders"))
+    stream = SotwStream(FakeResources("orders"))
 
     for number in range(1, 4):
         assert resource_names(stream, SotwRequest(kind, names)) == ["orders"]
-        if takes:
+        if acknowledges:
             assert resource_names(stream, SotwRequest(kind, names, str(number), "v")) is None
 
 
-def test_extending_a_subscription_before_the_ack_sends_no_duplicates() -> None:
-    stream = SotwStream(World("orders", "billing"))
+def test_subscription_extended_before_ack_sends_no_duplicates() -> None:
+    stream = SotwStream(FakeResources("orders", "billing"))
     stream.receive(SotwRequest(EDS, ("orders",)))
     first = stream.take()
     assert first is not None
@@ -38,12 +38,12 @@ def test_extending_a_subscription_before_the_ack_sends_no_duplicates() -> None:
     assert resource_names(stream, SotwRequest(EDS, names, first.nonce, "v")) == ["billing"]
 
 
-def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None:
-    stream = SotwStream(World("orders", "billing"))
+def test_resubscribed_wildcard_resends_all_resources() -> None:
+    stream = SotwStream(FakeResources("orders", "billing"))
     assert resource_names(stream, SotwRequest(CDS, ("*", "orders"))) == ["orders", "billing"]
     assert resource_names(stream, SotwRequest(CDS, ("orders",), "1", "v")) is None
 
-    found = resource_names(stream, SotwRequest(CDS, ("*", "orders"), "1", "v"))
+    names = resource_names(stream, SotwRequest(CDS, ("*", "orders"), "1", "v"))
 
-    assert found is not None
-    assert sorted(found) == ["billing", "orders"]
+    assert names is not None
+    assert sorted(names) == ["billing", "orders"]

@@ -8,9 +8,9 @@ from envoy.config.endpoint.v3 import endpoint_pb2
 from envoy.config.route.v3 import route_pb2
 from google.protobuf import any_pb2
 
-from tests.unit.server.api.mounted import mounted
+from tests.support.nodes import running_server
+from tests.unit.server.api.xds.fakes import Client, FakeResources
 from tests.unit.server.api.xds.records import record
-from tests.unit.server.api.xds.world import Client, World
 from waypost._protocol.commands import Register
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.xds.delta import DeltaStream
@@ -67,7 +67,7 @@ def test_number_of_pinned_versions_is_limited() -> None:
 
 @pytest.mark.parametrize("count", [2, 1_100])
 async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int) -> None:
-    async with mounted() as server:
+    async with running_server() as server:
         registry = server.registry
         cache = ResourceCache(lambda: registry.unfiltered.catalog)
         for version in (1, 2):
@@ -97,14 +97,14 @@ async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int)
 
 @pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])
 def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
-    world = World("orders")
-    client = Client(world, protocol(world))
+    resources = FakeResources("orders")
+    client = Client(resources, protocol(resources))
     client.request(CDS)
     client.request(RDS, "orders")
     client.settle()
 
     for pinned in (["2"], ["3"], []):
-        world.pinned = pinned
+        resources.pinned = pinned
         client.change("orders", 1)
         client.push()
         while client.responses:
@@ -114,5 +114,5 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
             routed = client.have[RDS]["orders"].removeprefix("only")
             assert not routed or f"orders:v={routed}" in client.have[CDS]
             client.serve()
-        assert set(client.have[CDS]) == {"orders", *world.pinned_names("orders")}
+        assert set(client.have[CDS]) == {"orders", *resources.pinned_names("orders")}
         assert client.have[RDS]["orders"] == "only" + "".join(pinned)

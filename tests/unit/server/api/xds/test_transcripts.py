@@ -1,10 +1,14 @@
-"""Replay xDS exchanges that were recorded from real clients."""
+"""Replay xDS exchanges that were recorded from real clients.
+
+In a transcript, ">" is a request and "<" is a response. "=" sets the version of a service, where 0
+means that the service has no instances.
+"""
 
 from pathlib import Path
 
 import pytest
 
-from tests.unit.server.api.xds.world import World
+from tests.unit.server.api.xds.fakes import FakeResources
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
@@ -15,7 +19,7 @@ TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
 def fields(words: list[str]) -> dict[str, tuple[str, ...]]:
-    """``names=a,b nonce=3``."""
+    """Parse fields such as ``names=a,b nonce=3``."""
     return {key: tuple(value.split(",")) for key, _, value in (w.partition("=") for w in words)}
 
 
@@ -30,8 +34,8 @@ def shown(response: Response | None) -> str:
             None,
             [
                 f"< {kind} nonce={response.nonce}",
-                received and f"told={received}",
-                gone and f"gone={gone}",
+                received and f"sent={received}",
+                gone and f"removed={gone}",
             ],
         )
     )
@@ -50,8 +54,8 @@ def receive(stream: SotwStream | DeltaStream, kind: str, sent: dict[str, tuple[s
 
 @pytest.mark.parametrize("transcript", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_responses_match_the_recorded_transcript(transcript: Path) -> None:
-    world = World("orders")
-    stream = (DeltaStream if "delta" in transcript.stem else SotwStream)(world)
+    resources = FakeResources("orders")
+    stream = (DeltaStream if "delta" in transcript.stem else SotwStream)(resources)
 
     for number, line in enumerate(transcript.read_text().splitlines(), 1):
         where = f"{transcript.name}:{number}"
@@ -63,16 +67,16 @@ def test_responses_match_the_recorded_transcript(transcript: Path) -> None:
             case [">", kind, *words]:
                 receive(stream, KINDS[kind], fields(words))
             case ["=", service, "0"]:
-                del world.services[service]
+                del resources.services[service]
                 stream.touch([service])
             case ["=", service, version]:
-                world.services[service] = int(version)
+                resources.services[service] = int(version)
                 stream.touch([service])
             case _:
                 assert line.startswith("#"), where
     assert stream.take() is None
 
 
-def test_there_are_transcripts_of_every_client() -> None:
+def test_every_client_has_a_transcript() -> None:
     stems = {path.stem for path in TRANSCRIPTS}
     assert stems == {"envoy", "envoy-delta", "grpc-js", "grpcio"}

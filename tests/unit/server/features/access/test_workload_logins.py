@@ -26,7 +26,7 @@ from tests.support.secured import (
     connected,
     connection_string_for,
 )
-from tests.unit.server.api.native.world import until
+from tests.unit.server.api.rest.world import until
 from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.cluster.nodes import scenario
 from waypost._client.admin import read_status, request_access

@@ -13,8 +13,8 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 from tests.support.nacos_peer import Peer, ports
+from tests.unit.server.api.containers import sizes
 from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.api.test_ever_new_names import sizes
 from tests.unit.server.registry.sites.world import World, until
 from waypost._server.api.consul import spill_over
 from waypost._server.api.xds.resources import EDS

@@ -4,7 +4,7 @@ import random
 from collections.abc import Mapping
 from typing import Any
 
-from dnslib import DNSRecord
+from dnslib import EDNS0, RCODE, DNSRecord
 
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.message import Question
@@ -19,8 +19,8 @@ def instance(service: str, instance_id: str, host: str = "10.0.0.1", **fields: A
     return Instance(service, instance_id, host, fields.pop("port", 80), **fields)
 
 
-class Written:
-    """What is known: the catalog of a node, by hand."""
+class FakeCatalog:
+    """The part of a catalog that the DNS zone reads, which tests fill directly."""
 
     def __init__(self) -> None:
         self.revision = 1
@@ -33,11 +33,11 @@ class Written:
         self.addresses: dict[bytes, list[str]] = {}
         self.machines: dict[bytes, list[str]] = {}
 
-    def put(self, one: Instance, health: Health = "passing", *, suspect: bool = False) -> None:
+    def put(self, instance: Instance, health: Health = "passing", *, suspect: bool = False) -> None:
         self.revision += 1
-        self.revisions[one.service] = self.revision
-        record = Record(one, health, 0, "", suspect, "", self.revision)
-        self.services.setdefault(one.service, {})[one.id] = record
+        self.revisions[instance.service] = self.revision
+        record = Record(instance, health, 0, "", suspect, "", self.revision)
+        self.services.setdefault(instance.service, {})[instance.id] = record
 
     def drop(self, service: str, instance_id: str) -> None:
         self.revision += 1
@@ -79,20 +79,18 @@ class DnsApi:
     """The DNS API without its sockets."""
 
     def __init__(self, settings: DnsSettings | None = None, seed: int = 1) -> None:
-        self.known = Written()
+        self.catalog = FakeCatalog()
         self.now_s = 0.0
         random_fraction = random.Random(seed).random
-        self.zone = Zone(self.known, settings or DnsSettings(), random_fraction)
+        self.zone = Zone(self.catalog, settings or DnsSettings(), random_fraction)
         self.zone.own_address = b"\x7f\x00\x00\x01"
-        self.replies = Replies(self.known, self.zone, random_fraction, lambda: self.now_s)
+        self.replies = Replies(self.catalog, self.zone, random_fraction, lambda: self.now_s)
 
     def query(
         self, name: str, kind: str = "A", *, over_tcp: bool = False, edns: int = 0
     ) -> DNSRecord:
         query = DNSRecord.question(name, kind)
         if edns:
-            from dnslib import EDNS0
-
             query.add_ar(EDNS0(udp_len=edns))
         data = self.send(bytes(query.pack()), over_tcp=over_tcp)
         assert data is not None
@@ -106,11 +104,17 @@ class DnsApi:
 
 
 def answer_texts(reply: DNSRecord) -> list[str]:
-    """What the answers say, sorted."""
+    """Return the sorted data of the answer records."""
     return sorted(str(record.rdata) for record in reply.rr)
 
 
 def code(reply: DNSRecord) -> str:
-    from dnslib import RCODE
-
     return str(RCODE[reply.header.rcode])
+
+
+def with_instances(count: int) -> DnsApi:
+    """Return an API whose service "web" has ``count`` instances."""
+    api = DnsApi()
+    for at in range(count):
+        api.catalog.put(instance("web", f"i{at:04}", f"10.0.{at >> 8}.{at & 255}", port=1000 + at))
+    return api

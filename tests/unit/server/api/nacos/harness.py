@@ -1,17 +1,17 @@
 """An in-process node with a controllable clock, and clients for its Nacos API."""
 
-import asyncio
 import time
-from collections.abc import Callable
 from typing import Any
 
 from tests.support.nacos_peer import Peer
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer
 from waypost.model import Record
 
 
-class World:
-    server: Mounted
+class NacosHarness:
+    """The server's clock runs ``ahead_s`` seconds ahead of real time."""
+
+    server: LocalServer
 
     def __init__(self) -> None:
         self.ahead_s = 0
@@ -21,7 +21,7 @@ class World:
         return time.monotonic_ns() + self.ahead_s * 10**9
 
     async def connect(self, address: str = "", **options: Any) -> Peer:
-        address = address or self.server.server.addresses["nacos"]
+        address = address or self.server.addresses["nacos"]
         self.peers.append(peer := await Peer.connect(address, **options))
         return peer
 
@@ -32,8 +32,3 @@ class World:
         method, path = request.split()
         response = await self.server.request(f"/nacos{path}", status, method=method, params=params)
         return response.json() if "json" in response.headers["content-type"] else response.text
-
-
-async def until(is_so: Callable[[], object]) -> None:
-    while not is_so():
-        await asyncio.sleep(0.005)

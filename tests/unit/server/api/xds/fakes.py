@@ -11,8 +11,8 @@ from waypost._server.api.xds.stream import Response
 KINDS = (LDS, RDS, CDS, EDS)
 
 
-class World:
-    """Services that exist, each with a version of its endpoints."""
+class FakeResources:
+    """The resources of a set of services. Each service has a version number for its endpoints."""
 
     def __init__(self, *services: str) -> None:
         self.services = dict.fromkeys(services, 1)
@@ -43,10 +43,10 @@ class World:
 
 
 class Client:
-    """One who takes in every response, and tells by ``have`` what came of it."""
+    """An xDS client that accepts every response, and stores the resource versions in ``have``."""
 
-    def __init__(self, world: World, stream: SotwStream | DeltaStream) -> None:
-        self.world = world
+    def __init__(self, resources: FakeResources, stream: SotwStream | DeltaStream) -> None:
+        self.resources = resources
         self.stream = stream
         self.names: dict[Kind, dict[str, None]] = {}
         self.have: dict[Kind, dict[str, str]] = {kind: {} for kind in KINDS}
@@ -59,7 +59,7 @@ class Client:
     def request(
         self, kind: Kind, *more: str, less: tuple[str, ...] = (), wildcard: bool = False
     ) -> None:
-        """Change what is wanted."""
+        """Subscribe to the names in ``more``, and unsubscribe from those in ``less``."""
         names = self.names.setdefault(kind, {})
         names.update(dict.fromkeys(more))
         for name in less:
@@ -72,14 +72,14 @@ class Client:
         nonce = self.nonces.get(kind, "")
         if isinstance(self.stream, DeltaStream):
             requested = (*more, "*") if wildcard else more
-            self.requests.append(DeltaRequest(kind, requested, less))  # says nothing of a response
+            self.requests.append(DeltaRequest(kind, requested, less))  # No nonce.
         else:
             if wildcard:
                 names["*"] = None
             self.requests.append(SotwRequest(kind, tuple(names), nonce))
 
     def respond(self, response: Response, error: str | None = None) -> None:
-        """Take it, or refuse it."""
+        """Queue an ACK, or a NACK if there is an error."""
         kind = response.kind
         self.nonces[kind] = response.nonce
         if isinstance(self.stream, DeltaStream):
@@ -89,7 +89,7 @@ class Client:
             self.requests.append(SotwRequest(kind, names, response.nonce, error=error))
 
     def receive(self) -> Response:
-        """Take in the next response."""
+        """Apply and acknowledge the next response."""
         response = self.responses.popleft()
         self.log.append(
             (response.kind, [r.name for r in response.resources], list(response.removed))
@@ -111,7 +111,7 @@ class Client:
         return is_listed or name in self.names.get(kind, {})
 
     def serve(self) -> None:
-        """The server takes in the next request, and sends what is due."""
+        """Deliver the next request to the server, and queue the server's responses."""
         request = self.requests.popleft()
         if isinstance(self.stream, SotwStream):
             assert isinstance(request, SotwRequest)
@@ -122,13 +122,13 @@ class Client:
         self.push()
 
     def push(self) -> None:
-        """The server sends what is due."""
+        """Queue the responses that the server has ready."""
         while (response := self.stream.take()) is not None or self.stream.due():
             if response is not None:
                 self.responses.append(response)
 
     def settle(self) -> list[tuple[Kind, list[str], list[str]]]:
-        """Until nobody has anything to say; returns what was said meanwhile."""
+        """Exchange messages until both sides are idle, and return a summary of the responses."""
         del self.log[:]
         self.push()
         while self.requests or self.responses:
@@ -139,9 +139,9 @@ class Client:
         return list(self.log)
 
     def change(self, service: str, version: int) -> None:
-        """It gets another version, or with 0 it goes."""
+        """Set the version of a service's endpoints. Version 0 removes the service."""
         if version:
-            self.world.services[service] = version
+            self.resources.services[service] = version
         else:
-            self.world.services.pop(service, None)
+            self.resources.services.pop(service, None)
         self.stream.touch([service])

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 from tests.support.native_peer import Peer
@@ -22,22 +22,22 @@ CLUSTER = "0123456789abcdef"
 EPOCH_MS = 1_700_000_000_000
 
 
-class Gate:
-    """An engine whose disk is as slow as the test wants it."""
+class GatedEngine:
+    """Wraps an engine so that a test can delay writes, as a slow disk would."""
 
     def __init__(self, engine: Engine, node: Node) -> None:
         self._engine = engine
         self._node = node
         self._is_held = False
         self.payloads: deque[bytes] = deque(maxlen=8)
-        """What was appended."""
+        """The most recently appended log entries."""
 
     def hold(self) -> None:
-        """Let what is written from now on wait."""
+        """Queue all further writes until ``release`` is called."""
         self._is_held = True
 
     def release(self) -> None:
-        """Let it through."""
+        """Commit the queued writes."""
         self._is_held = False
         self._node.settled()
 
@@ -79,7 +79,7 @@ class Gate:
         await self._engine.stop()
 
 
-class World:
+class NativeHarness:
     """A node, its native listener, and the test clients that are connected to it."""
 
     def __init__(self, history: History | None = None) -> None:
@@ -87,17 +87,16 @@ class World:
         clock = self.clock
         self.node = Node("local", CLUSTER, Catalog(history), clock=clock, wall_ms=lambda: EPOCH_MS)
         engine = engine_in_memory(
-            self.node, lambda error: self.loop_errors.append({"exception": error})
+            self.node, lambda error: self.fatal_errors.append({"exception": error})
         )
-        self.gate = Gate(engine, self.node)
+        self.gate = GatedEngine(engine, self.node)
         self.node.start(self.gate)
-        self.node.ticker.stop()  # only ``advance`` lets anything become due
+        self.node.ticker.stop()  # Timers fire only during ``advance``.
         self.features = build_features(NodeRegistry(self.node))
         self.server = NativeServer(self.node, self.features, "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
-        self.loop_errors: list[dict[str, Any]] = []
-        """Fatal errors of the engine."""
+        self.fatal_errors: list[dict[str, Any]] = []
 
     def clock(self) -> int:
         return self.now_ns
@@ -111,30 +110,30 @@ class World:
         await self.server.stop()
         await self.node.stop()
         await asyncio.sleep(0)
-        assert self.loop_errors == [], self.loop_errors
+        assert self.fatal_errors == [], self.fatal_errors
         assert self.server.connections == []
         assert self.node.clients.connections == 0
         assert len(self.node.observers.watches) == 0
 
     async def connect(self, *, hello: bool = True, receive_bytes: int = 0) -> Peer:
-        """Connect, and be welcomed.  ``receive_bytes`` makes a peer that soon takes no more."""
+        """Connect a client. With a small ``receive_bytes``, its buffers fill up quickly."""
         peer = await Peer.connect(self.address, receive_bytes)
         self.peers.append(peer)
         if hello:
             await peer.hello()
         return peer
 
-    async def advance(self, seconds: float, *, look: bool = False) -> None:
-        """Advance the clock and run the node's timers. With ``look``, run the listener's too."""
+    async def advance(self, seconds: float, *, check_idle: bool = False) -> None:
+        """Advance the clock, run the node's timers, and optionally check for idle connections."""
         self.now_ns += int(seconds * 1e9)
         self.node.tick()
-        if look:
+        if check_idle:
             for connection in self.server.connections:
                 connection.check_idle()
         await self.idle()
 
     async def idle(self) -> None:
-        """Let everything that was proposed be answered."""
+        """Wait until all proposed commands have been applied."""
         await asyncio.sleep(0)
         while self.node.replica.waiting_commands:
             await asyncio.sleep(0)
@@ -150,23 +149,16 @@ class World:
 
     @property
     def connection(self) -> NativeConnection:
-        """The server's side of the only connection."""
+        """The server's end of the only connection."""
         (connection,) = self.server.connections
         return connection
 
 
 @contextlib.asynccontextmanager
-async def opened(history: History | None = None) -> AsyncIterator[World]:
-    world = World(history)
-    await world.start()
+async def native_harness(history: History | None = None) -> AsyncIterator[NativeHarness]:
+    harness = NativeHarness(history)
+    await harness.start()
     try:
-        yield world
+        yield harness
     finally:
-        await world.stop()
-
-
-async def until(condition: Callable[[], bool], seconds: float = 10) -> None:
-    """Let the loop run until something is so that nobody tells of."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.001)
+        await harness.stop()

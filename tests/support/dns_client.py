@@ -9,21 +9,22 @@ from typing import Any
 
 from dnslib import DNSRecord
 
+from tests.support.nodes import running_server
+from waypost._protocol.host_port import split_host_port
 from waypost._server.app import Server
-from waypost._server.config import ServerConfig
 from waypost.model import Instance
 
 
-class World:
-    """A registry and its DNS server."""
+class DnsClient:
+    """A UDP client of a running node's DNS API."""
 
     def __init__(self, server: Server) -> None:
+        self.server = server
         self.registry = server.registry
         self.features = server.features
         self.native_address = server.native_address
         self.family = socket.AF_INET
-        host, port = server.addresses["dns"].rsplit(":", 1)
-        self.address = (host.strip("[]"), int(port))
+        self.address = split_host_port(server.addresses["dns"])
 
     async def register(self, service: str, instance_id: str, host: str, **fields: Any) -> None:
         await self.registry.register(Instance(service, instance_id, host, 80, **fields), ttl_ms=0)
@@ -40,18 +41,13 @@ class World:
             client.setblocking(False)
             client.connect(self.address)
             client.send(data)
-            async with asyncio.timeout(10):
-                return await loop.sock_recv(client, 65_535)
+            return await loop.sock_recv(client, 65_535)
 
 
 @asynccontextmanager
-async def serving(**options: Any) -> AsyncIterator[World]:
-    server = Server(ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options}))
-    await server.start()
-    try:
-        yield World(server)
-    finally:
-        await server.stop()
+async def running_dns(**options: Any) -> AsyncIterator[DnsClient]:
+    async with running_server(http_port=None, **{"dns_port": 0, **options}) as server:
+        yield DnsClient(server)
 
 
 def frame(query: bytes) -> bytes:
