@@ -11,8 +11,6 @@ import pytest
 
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.processes
-
 PAGE = ROOT / "docs/how-to/python-client.md"
 BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
@@ -23,9 +21,7 @@ def environment(address: str, tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=range(len(BLOCKS)))
-def test_an_example_runs_as_it_stands(
-    block: str, environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_example_runs_unchanged(block: str, environment: dict[str, str], tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", block],
         env=environment,
@@ -41,11 +37,11 @@ def test_an_example_runs_as_it_stands(
     assert "Traceback" not in done.stderr
 
 
-def test_the_page_has_its_examples() -> None:
+def test_all_examples_of_the_page_are_found() -> None:
     assert len(BLOCKS) == 8
 
 
-def test_the_example_consumer_calls_the_example_provider_until_it_has_drained(
+def test_example_consumer_calls_the_provider_until_it_drains(
     environment: dict[str, str],
 ) -> None:
     provider = subprocess.Popen(

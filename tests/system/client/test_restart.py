@@ -9,12 +9,9 @@ import pytest
 import waypost
 from tests.support.processes import NodeProcess, ProviderProcess
 from tests.support.waiting import wait_until
-from tests.unit.integrations.replicas import until
 from waypost._client import live_views
 from waypost._client.registry import Registry
 from waypost.model import Change
-
-pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(params=["in memory", "durable"])
@@ -25,8 +22,8 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeProce
     server.kill()
 
 
-class Scenario:
-    """What a watcher was told, and that it was told each thing once."""
+class WatchLog:
+    """The changes of a watch. It asserts that "up" and "down" alternate for each instance."""
 
     def __init__(self) -> None:
         self.changes: asyncio.Queue[Change] = asyncio.Queue()
@@ -43,76 +40,78 @@ class Scenario:
             self.changes.put_nowait(change)
 
     async def next(self) -> tuple[str, str]:
-        """The next change that is not about a connection that comes and goes."""
+        """Return the next "up" or "down". Reconnects cause only "changed"."""
         while True:
             change = await self.changes.get()
             if change.kind != "changed":
                 return change.kind, change.record.instance.id
 
 
-async def back(registry: Registry) -> None:
-    """Wait until this client has its registry again, and all that it had there."""
-    while True:
+async def wait_for_reconnect(registry: Registry) -> None:
+    async def is_restored() -> bool:
         try:
             await registry.status()
         except waypost.Unavailable:
-            await asyncio.sleep(0.02)
-            continue
-        if all(desired.acknowledged for desired in registry._session.desired_state):
-            return
-        await asyncio.sleep(0.01)
+            return False
+        return all(desired.acknowledged for desired in registry._session.desired_state)
+
+    await wait_until(is_restored, "the client has restored its registrations")
 
 
-async def test_checks_come_again_with_their_instance(server: NodeProcess) -> None:
+async def test_checks_are_restored_with_their_instance(server: NodeProcess) -> None:
     async with waypost.connect(server.address, cache_dir=None) as provider:
         dead = waypost.Check(tcp="127.0.0.1:1")
         await provider.register("orders", port=1, checks=[dead])
 
         await asyncio.to_thread(server.kill)
         await asyncio.to_thread(server.start)
-        await back(provider)
+        await wait_for_reconnect(provider)
 
         (record,) = (await provider.resolve("orders", health="any")).records
         assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
 
 
 @pytest.mark.parametrize("ending", ["kill", "stop"])
-async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
+async def test_restart_neither_removes_nor_duplicates_instances(
     server: NodeProcess, ending: str
 ) -> None:
     async with (
         waypost.connect(server.address, cache_dir=None) as provider,
         waypost.connect(server.address, cache_dir=None) as consumer,
     ):
-        held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
+        registrations = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
         orders = consumer.service("orders")
-        scenario = Scenario()
-        reading = asyncio.create_task(scenario.read(consumer.watch("orders")))
-        assert {await scenario.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
+        log = WatchLog()
+        reading = asyncio.create_task(log.read(consumer.watch("orders")))
+        assert {await log.next() for _ in registrations} == {("up", f"o{p}") for p in (1, 2, 3)}
 
         await asyncio.to_thread(getattr(server, ending))
         assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
         assert len((await consumer.resolve("orders")).instances) == 3
         await asyncio.to_thread(server.start)
-        await back(provider)
-        await back(consumer)
+        await wait_for_reconnect(provider)
+        await wait_for_reconnect(consumer)
 
         result = await consumer.resolve("orders")
         assert [i.id for i in result.instances] == ["o1", "o2", "o3"]
-        assert [i.incarnation for i in result.instances] == [r.instance.incarnation for r in held]
-        assert [r.state for r in held] == ["registered"] * 3
+        assert [i.incarnation for i in result.instances] == [
+            r.instance.incarnation for r in registrations
+        ]
+        assert [r.state for r in registrations] == ["registered"] * 3
 
         await provider.register("orders", port=4, id="o4")
-        assert await scenario.next() == ("up", "o4")
-        await held[0].deregister()
-        assert await scenario.next() == ("down", "o1")
+        assert await log.next() == ("up", "o4")
+        await registrations[0].deregister()
+        assert await log.next() == ("down", "o1")
         # The pool is refreshed after the watch has delivered the changes.
-        await until(lambda: {i.port for i in orders.instances} == {2, 3, 4})
-        assert scenario.up == {"o2", "o3", "o4"}
+        await wait_until(
+            lambda: {i.port for i in orders.instances} == {2, 3, 4}, "the pool has the changes"
+        )
+        assert log.up == {"o2", "o3", "o4"}
         reading.cancel()
 
 
-async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
+async def test_provider_that_dies_during_an_outage_is_reported_down(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.5)
@@ -127,7 +126,7 @@ async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
             await asyncio.to_thread(server.kill)
             await asyncio.to_thread(provider.kill)
             orders = consumer.service("orders")
-            assert orders.pick().id == "o1", "nobody has said yet that it is gone"
+            assert orders.pick().id == "o1", "the cached view must still have the instance"
 
             await asyncio.to_thread(server.start)
 
@@ -141,7 +140,7 @@ async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
         server.kill()
 
 
-async def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
+async def test_killed_provider_is_not_picked_during_its_grace_period() -> None:
     server = NodeProcess().start()
     provider = ProviderProcess(server.address, "orders", "o1", grace=30)
 

@@ -18,5 +18,5 @@ def record(
     return Record(instance, health, 0, "", suspect, "session", revision)
 
 
-def change(revision: int, kind: ChangeKind, of: Record) -> Change:
-    return Change(revision, kind, of, 1000 + revision)
+def change(revision: int, kind: ChangeKind, changed: Record) -> Change:
+    return Change(revision, kind, changed, 1000 + revision)

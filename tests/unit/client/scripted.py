@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from tests.support.tcp import tcp_server
 from waypost._client.core import ClientCore
 from waypost._client.options import ConnectOptions
 from waypost._client.registry import Registry
@@ -23,8 +24,7 @@ Responder = Callable[["Peer", int, bytes], None]
 async def connect_here(
     addresses: str, *, cache_dir: Path | None = None, timeout: float = 5.0
 ) -> AsyncIterator[Registry]:
-    """Connect as ``waypost.connect`` does, but live on the test's own event loop: for tests that
-    look into the client, or count the turns of its loop."""
+    """Connect like ``waypost.connect``, but run the client on the test's own event loop."""
     options = ConnectOptions(
         addresses=parse_addresses(addresses), timeout_s=timeout, cache_dir=cache_dir
     )
@@ -38,8 +38,6 @@ class Peer:
     def __init__(self, node: "ScriptedNode", writer: asyncio.StreamWriter) -> None:
         self.node = node
         self.writer = writer
-        self.chunks: list[list[int]] = []
-        """The kinds of frames that came together."""
 
     def send(self, kind: int, frame_id: int, value: object = None) -> None:
         body = b"" if value is None else wire.encode(value)
@@ -53,9 +51,9 @@ class Peer:
 
 
 class ScriptedNode:
-    """Welcomes, answers pings and hellos, and leaves the rest to ``answers`` by kind of frame.
+    """A node that responds to HELLO and PING, and passes other frames to ``responders``.
 
-    Every frame but PING is put into ``heard`` as ``(kind, id, body)``.
+    Every frame except PING is added to ``received`` as ``(kind, id, body)``.
     """
 
     def __init__(self) -> None:
@@ -71,7 +69,7 @@ class ScriptedNode:
         self.is_silent = False
         self.peers: list[Peer] = []
         self.pings = asyncio.Semaphore(0)
-        """Can be acquired once for each PING."""
+        """A semaphore that is released for each PING."""
         self.received: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue()
         self.address: Address
 
@@ -106,22 +104,20 @@ class ScriptedNode:
             ),
         )
 
+    async def expect_watch(self) -> tuple[int, wire.Watch]:
+        """Wait for the next WATCH, and return its id and request."""
+        watch_id, body = await self.expect(wire.WATCH)
+        return watch_id, wire.decode_watch(body)
+
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = Peer(self, writer)
         self.peers.append(peer)
         frames = FrameReader(1 << 20)
-        try:
-            while chunk := await reader.read(1 << 20):
-                came = frames.feed(chunk)
-                peer.chunks.append([kind for kind, _, _ in came])
-                for kind, frame_id, body in came:
-                    self._take(peer, kind, frame_id, body)
-        except ConnectionError:
-            pass
-        finally:
-            writer.close()
+        while chunk := await reader.read(1 << 20):
+            for kind, frame_id, body in frames.feed(chunk):
+                self._receive(peer, kind, frame_id, body)
 
-    def _take(self, peer: Peer, kind: int, frame_id: int, body: bytes) -> None:
+    def _receive(self, peer: Peer, kind: int, frame_id: int, body: bytes) -> None:
         if self.is_silent:
             return
         if kind == wire.PING and kind not in self.responders:
@@ -134,27 +130,21 @@ class ScriptedNode:
 
 
 @asynccontextmanager
-async def scripted() -> AsyncIterator[ScriptedNode]:
+async def scripted(port: int = 0) -> AsyncIterator[ScriptedNode]:
     node = ScriptedNode()
-    server = await asyncio.start_server(node.serve, "127.0.0.1", 0)
-    node.address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-    node.name = f"n{node.address.port}"
-    try:
+    async with tcp_server(node.serve, port) as bound_port:
+        node.address, node.name = Address("127.0.0.1", bound_port), f"n{bound_port}"
         yield node
-    finally:
-        # asyncio leaks a socket that it has accepted but not yet set up when the server closes.
-        # Stop accepting, and give such a socket the loop iterations that it needs to reach serve().
-        asyncio.get_running_loop().remove_reader(server.sockets[0])
-        for _ in range(5):
-            await asyncio.sleep(0)
-        server.close()
-        for peer in node.peers:
-            peer.writer.transport.abort()  # whether the client has read everything or not
-        await asyncio.sleep(0)
+
+
+@asynccontextmanager
+async def client_and_node() -> AsyncIterator[tuple[Registry, ScriptedNode]]:
+    async with scripted() as node, connect_here(str(node.address)) as registry:
+        yield registry, node
 
 
 def registers_all(peer: Peer, frame_id: int, body: bytes) -> None:
-    """Answer a WRITE as a node does that refuses nothing."""
+    """Respond to a WRITE by accepting every command. Registrations get incarnation 7."""
     commands = wire.decode_write(body)
     peer.node.revision += 1
     outcomes: list[Outcome] = [7 if isinstance(c, Register) else 0 for c in commands]
@@ -162,12 +152,12 @@ def registers_all(peer: Peer, frame_id: int, body: bytes) -> None:
 
 
 def attaches(peer: Peer, frame_id: int, body: bytes) -> None:
-    """Answer an ATTACH, or a DETACH, as a node does that does not say what the session holds."""
+    """Respond to an ATTACH or DETACH without listing the session's instances."""
     peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(peer.node.revision, [1]))
 
 
 def attaches_holding(*holds: tuple[str, str, int]) -> Responder:
-    """Answer an ATTACH as a node does whose registry has these under the session."""
+    """Return a responder for ATTACH that lists these instances as the session's."""
 
     def respond(peer: Peer, frame_id: int, body: bytes) -> None:
         held = [wire.Holding(*each) for each in holds]

@@ -1,4 +1,4 @@
-"""A process that ends with ``os._exit`` leaves its cache and its traffic behind."""
+"""A process that ends with ``os._exit`` has already written its cache and reported its calls."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ import pytest
 
 import waypost
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from tests.unit.server.api.mounted import mounted
 from waypost._client import service_cache
 from waypost._client.service_cache import ServiceCache
@@ -37,7 +37,6 @@ async def run_and_exit(statement: str, address: str, folder: Path) -> None:
     assert await process.wait() == 0
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("name", [*CALLS, *LOOKUPS])
 async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> None:
     async with mounted() as node, replicas(count=1) as servers:
@@ -51,10 +50,12 @@ async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> Non
         assert [record.instance.id for record in recalled[0].records] == ["o"]
         if name in CALLS:
             store = node.server.features.traffic.store
-            await until(lambda: [counts.requests for *_, counts in store.own_counts()] == [1])
+            await wait_until(
+                lambda: [counts.requests for *_, counts in store.own_counts()] == [1],
+                "the call is counted",
+            )
 
 
-@pytest.mark.processes
 async def test_every_attempt_of_the_first_call_is_counted(tmp_path: Path) -> None:
     async with mounted() as node, replicas("503", count=2) as servers:
         for port in servers.ports:
@@ -63,7 +64,10 @@ async def test_every_attempt_of_the_first_call_is_counted(tmp_path: Path) -> Non
         await run_and_exit(CALLS["httpx async"], str(node.server.native_address), tmp_path)
 
         store = node.server.features.traffic.store
-        await until(lambda: [(c.requests, c.errors) for *_, c in store.own_counts()] == [(2, 1)])
+        await wait_until(
+            lambda: [(c.requests, c.errors) for *_, c in store.own_counts()] == [(2, 1)],
+            "both attempts are counted",
+        )
 
 
 async def test_later_calls_send_no_report(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ def retry(leave: Callable[[], None] = lambda: None, random: float = 0.0) -> Retr
     return Retry(lambda: None, leave, random=lambda: random)
 
 
-def test_the_first_retry_of_a_request_is_made_at_once_and_the_next_ones_after_jitter() -> None:
+def test_first_request_retry_is_immediate_and_later_ones_jitter() -> None:
     waits = request_sender.BACKOFF
 
     assert waits.wait_ms(0, 0.99) == 0
@@ -21,14 +21,14 @@ def test_the_first_retry_of_a_request_is_made_at_once_and_the_next_ones_after_ji
     assert waits.wait_ms(50, 0.99) <= 200
 
 
-def test_a_registry_that_sheds_load_is_asked_again_when_it_said_and_not_before() -> None:
+def test_delay_after_overload_is_at_least_retry_after() -> None:
     error = Overloaded("too much", retry_after=0.5)
 
     assert BACKOFF.wait_ms(0, 0.0, error) == 500
     assert 500 <= BACKOFF.wait_ms(1, 0.99, error) <= 625
 
 
-def test_each_failure_in_a_row_is_waited_for_longer_up_to_a_cap_and_at_random() -> None:
+def test_delay_grows_with_jitter_up_to_the_cap() -> None:
     longest, shortest = retry(random=1 - 1e-9), retry()
 
     waits = [longest.failed(NO_LEADER, 0) for _ in range(12)]
@@ -38,9 +38,9 @@ def test_each_failure_in_a_row_is_waited_for_longer_up_to_a_cap_and_at_random() 
     assert {shortest.failed(NO_LEADER, 0) for _ in range(12)} == {BACKOFF.min_ms}
 
 
-def test_a_success_is_the_end_of_all_that() -> None:
-    left: list[None] = []
-    work = retry(lambda: left.append(None), random=1 - 1e-9)
+def test_success_resets_the_failures() -> None:
+    failovers: list[None] = []
+    work = retry(lambda: failovers.append(None), random=1 - 1e-9)
     for _ in range(9):
         work.failed(NO_LEADER, 0)
 
@@ -48,10 +48,10 @@ def test_a_success_is_the_end_of_all_that() -> None:
 
     assert (work.failures, work.error) == (0, None)
     assert work.failed(NO_LEADER, 10_000) == 74
-    assert not left
+    assert not failovers
 
 
-def test_a_node_is_left_only_when_it_fails_for_longer_than_an_election_takes() -> None:
+def test_failover_needs_failures_for_longer_than_an_election() -> None:
     now_ms = 0
     moves: list[int] = []
     work = retry(lambda: moves.append(now_ms))
@@ -62,15 +62,15 @@ def test_a_node_is_left_only_when_it_fails_for_longer_than_an_election_takes() -
     assert moves == [n * MOVE_AFTER_MS for n in range(1, 6)]
 
 
-def test_a_node_that_sheds_load_or_cannot_write_is_not_left() -> None:
-    """Another one would have to take the session over, and the load with it."""
-    left: list[None] = []
+def test_overloaded_or_read_only_node_causes_no_failover() -> None:
+    """A failover would only move the session, and its load, to another node."""
+    failovers: list[None] = []
     for error in (Overloaded("too many", retry_after=0.5), ReadOnly("disk full")):
-        work = retry(lambda: left.append(None))
+        work = retry(lambda: failovers.append(None))
         for now_ms in (0, 10_000):
             work.failed(error, now_ms)
         assert work.failures == 2
-    assert not left
+    assert not failovers
 
 
 def test_backoff_honors_retry_after() -> None:

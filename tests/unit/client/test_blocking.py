@@ -1,6 +1,5 @@
 """Tests for the blocking client with threads, with forks and at process exit."""
 
-import os
 import subprocess
 import sys
 import textwrap
@@ -12,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
+from tests.unit.client.programs import run_python
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
 
 
@@ -25,7 +25,7 @@ def ports(registry: waypost.BlockingRegistry, service: str) -> set[int]:
     return {instance.port for instance in registry.resolve(service).instances}
 
 
-def test_every_verb_blocks_until_it_is_done(registry: waypost.BlockingRegistry) -> None:
+def test_operations_block_until_they_complete(registry: waypost.BlockingRegistry) -> None:
     with registry.register("b1", port=1, weight=2, id="one") as registration:
         assert registration.state == "registered"
         assert ports(registry, "b1") == {1}
@@ -47,7 +47,8 @@ def test_every_verb_blocks_until_it_is_done(registry: waypost.BlockingRegistry) 
     assert ports(registry, "b1") == set()
 
 
-def test_a_view_is_picked_from_without_waiting(registry: waypost.BlockingRegistry) -> None:
+def test_service_picks_instances_and_tracks_calls(registry: waypost.BlockingRegistry) -> None:
+    began_s = time.time()
     registry.register("b2", port=1)
     view = registry.service("b2", policy="round_robin")
 
@@ -63,13 +64,14 @@ def test_a_view_is_picked_from_without_waiting(registry: waypost.BlockingRegistr
     assert len(view.records) == 1
     assert (view.name, view.policy, view.source) == ("b2", "round_robin", "follower")
     assert view.revision > 0
-    assert abs(view.as_of - time.time()) < 5
-    assert view.age < 5
+    assert began_s - 1 <= view.as_of <= time.time() + 1
+    assert view.age <= time.time() - began_s + 1
     with pytest.raises(NoInstance):
         registry.service("b2-none").pick()
 
 
-def test_a_watch_is_a_plain_loop(registry: waypost.BlockingRegistry) -> None:
+def test_watch_is_an_iterator_of_changes(registry: waypost.BlockingRegistry) -> None:
+    began_s = time.time()
     first = registry.register("b3", port=1)
     with registry.watch("b3") as watch:
         watch.ready()
@@ -79,13 +81,14 @@ def test_a_watch_is_a_plain_loop(registry: waypost.BlockingRegistry) -> None:
             changes.append(change.kind)
             if change.kind == "down":
                 break
-        assert (watch.source, watch.revision > 0, watch.age < 5) == ("follower", True, True)
+        assert (watch.source, watch.revision > 0) == ("follower", True)
+        assert watch.age <= time.time() - began_s + 1
 
     assert changes == ["up", "down"]
     assert list(watch) == []
 
 
-def test_closing_a_watch_ends_the_loop_of_another_thread(
+def test_closing_a_watch_ends_iteration_in_another_thread(
     registry: waypost.BlockingRegistry,
 ) -> None:
     registry.register("b4", port=1)
@@ -107,7 +110,7 @@ def test_closing_a_watch_ends_the_loop_of_another_thread(
         assert reading.result(10) == ["up"]
 
 
-def test_any_number_of_threads_may_use_one_client(registry: waypost.BlockingRegistry) -> None:
+def test_client_is_thread_safe(registry: waypost.BlockingRegistry) -> None:
     view = registry.service("b5")
     registry.register("b5", port=9999)
 
@@ -127,7 +130,7 @@ def test_any_number_of_threads_may_use_one_client(registry: waypost.BlockingRegi
     assert all(e.in_flight == 0 for e in view._wrapped().pool.endpoints)
 
 
-def test_two_clients_that_want_the_same_id_do_not_fight(
+def test_later_registration_of_an_id_supersedes_the_earlier(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     older = registry.register("b6", port=1, id="one")
@@ -142,7 +145,7 @@ def test_two_clients_that_want_the_same_id_do_not_fight(
         assert ports(other, "b6") == {2}
 
 
-def test_closing_deregisters_and_closing_twice_does_nothing(
+def test_close_deregisters_and_is_idempotent(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     with waypost.connect(address, cache_dir=None) as other:
@@ -170,43 +173,15 @@ def test_invalid_arguments_raise_in_the_calling_thread(
         registry.watch("not\na name")
 
 
-def test_without_a_registry_the_error_comes_at_once() -> None:
-    with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
-        began = time.monotonic()
-        with pytest.raises(Unavailable, match=":1: connection refused"):
-            registry.register("b9", port=1, wait=0)
-
-        assert time.monotonic() - began < 3
-
-
-def run_python(program: str, *arguments: str, code: int | None = 0) -> str:
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-W",
-            "error",
-            "-W",
-            "ignore::DeprecationWarning",
-            "-c",
-            textwrap.dedent(program),
-            *arguments,
-        ],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        env={**os.environ, "XDG_CACHE_HOME": "/nonexistent-cache"},
-    )
-    if code is not None:
-        assert done.returncode == code, done.stderr
-    if code == 0:
-        assert done.stderr == ""
-    return done.stdout
+def test_register_without_wait_fails_fast_if_unreachable() -> None:
+    with (
+        waypost.connect("127.0.0.1:1", cache_dir=None, timeout=3_600) as registry,
+        pytest.raises(Unavailable, match=":1: connection refused"),
+    ):
+        registry.register("b9", port=1, wait=0)
 
 
-def test_the_end_of_the_process_deregisters_without_being_asked(
-    address: str, registry: waypost.BlockingRegistry
-) -> None:
+def test_process_exit_deregisters(address: str, registry: waypost.BlockingRegistry) -> None:
     watch = registry.watch("b10")
     run_python(
         """
@@ -222,7 +197,7 @@ def test_the_end_of_the_process_deregisters_without_being_asked(
     assert (down.kind, down.record.why) == ("down", "session ended")
 
 
-def test_an_interrupt_leaves_the_client_usable_and_the_end_clean(
+def test_client_stays_usable_after_keyboard_interrupt(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b11")
@@ -231,8 +206,9 @@ def test_an_interrupt_leaves_the_client_usable_and_the_end_clean(
         import os, signal, sys, threading, waypost
         with waypost.connect(sys.argv[1], cache_dir=None) as registry:
             with registry.register("b11", port=1):
-                threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
                 try:
+                    # The delay lets the signal arrive while the main thread is blocked.
+                    threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
                     for change in registry.watch("b11-nothing"):
                         pass
                 except KeyboardInterrupt:
@@ -254,7 +230,7 @@ with registry.register("b12", port=1) as registration:
     parent_session = registry.resolve("b12").records[0].session
     child = os.fork()
     if child == 0:
-        assert view.pick().port == 1, "a view starts again by itself"
+        assert view.pick().port == 1, "the inherited view must reconnect"
         assert next(registry.watch("b12")).kind == "up"
         mine = registry.register("b12", port=2)
         sessions = {r.instance.port: r.session for r in registry.resolve("b12").records}
@@ -274,7 +250,7 @@ with registry.register("b12", port=1) as registration:
 """
 
 
-def test_a_forked_child_leaves_its_parents_session_alone(
+def test_forked_child_uses_its_own_session(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b12")
@@ -292,7 +268,7 @@ def test_a_forked_child_leaves_its_parents_session_alone(
     assert not any(change.record.suspect for change in changes)
 
 
-def test_a_parent_that_dies_is_gone_at_once_though_its_child_lives(
+def test_forked_child_does_not_keep_a_dead_parent_registered(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b13")
@@ -303,7 +279,7 @@ def test_a_parent_that_dies_is_gone_at_once_though_its_child_lives(
             textwrap.dedent("""
                 import os, signal, sys, time, waypost
                 registry = waypost.connect(sys.argv[1], cache_dir=None).blocking()
-                registry.register("b13", port=1, grace=0)
+                registry.register("b13", port=1, ttl=3_600, grace=0)
                 if os.fork() == 0:
                     sys.stdin.read()
                     os._exit(0)
@@ -315,9 +291,8 @@ def test_a_parent_that_dies_is_gone_at_once_though_its_child_lives(
     )
     try:
         assert next(watch).kind == "up"
-        began = time.monotonic()
-        assert next(watch).kind == "down"
-        assert time.monotonic() - began < 4, "well before its lease of 10 s"
+        down = next(watch)
+        assert (down.kind, down.record.why) == ("down", "connection lost")
     finally:
         assert child.stdin is not None
         child.stdin.close()

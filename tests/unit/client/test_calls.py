@@ -18,7 +18,7 @@ MS = 1_000_000
 SECOND = 1_000 * MS
 SEEDS = pytest.mark.parametrize("seed", range(5))
 Responder = Callable[[int], float | None]
-"""How many milliseconds an instance takes for its n-th call; None if it hangs."""
+"""A function that returns the duration of an instance's n-th call in ms, or None if it hangs."""
 
 
 def steady(call: int) -> float:
@@ -33,15 +33,15 @@ def slow_at_first(call: int) -> float:
     return 20 if call else 1_500
 
 
-class Nobody:
-    """Keeps nothing current: what is known of the service stays as it is."""
+class IdleClient:
+    """A fake client that never updates its views."""
 
     def last_contact_at_ms(self) -> int:
         return 0
 
 
 class Consumer:
-    """Calls the instances of a service, for at most ``deadline_ms`` each."""
+    """A consumer that calls the instances of a service, each for at most ``deadline_ms``."""
 
     def __init__(
         self,
@@ -52,10 +52,10 @@ class Consumer:
     ) -> None:
         self.responses = responses
         self.deadline_ms = 1e9
-        self.gives_up: BaseException = asyncio.CancelledError()
+        self.abort_error: BaseException = asyncio.CancelledError()
         self.now_ns = 0
         self.calls: Counter[str] = Counter()
-        live_view = LiveView("orders", Nobody())
+        live_view = LiveView("orders", IdleClient())
         live_view.view.replace("", 1, [record(name) for name in responses])
         self.service = LiveService(
             live_view,
@@ -65,11 +65,11 @@ class Consumer:
             random=Random(seed).random,
             clock_ns=lambda: self.now_ns,
             timeout_s=1,
-            pauses=Nobody(),
+            pauses=IdleClient(),
         )
 
     def call(self, count: int, *, pause_ms: float = 30) -> Counter[str]:
-        """Make so many calls; return who got them."""
+        """Make sequential calls, and return the number that each instance received."""
         before = self.calls.copy()
         for _ in range(count):
             endpoint = self.service.pool.pick()
@@ -78,7 +78,7 @@ class Consumer:
             self.calls[endpoint.id] += 1
             is_late = took_ms is None or took_ms > self.deadline_ms
             self.now_ns += int((self.deadline_ms if is_late else took_ms or 0) * MS)
-            self.service.end(begun, outcome_of_block(self.gives_up if is_late else None))
+            self.service.end(begun, outcome_of_block(self.abort_error if is_late else None))
             self.now_ns += int(pause_ms * MS)
         return self.calls - before
 
@@ -91,22 +91,22 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 
 @SEEDS
-@pytest.mark.parametrize("gives_up", [asyncio.CancelledError(), TimeoutError()], ids=repr)
+@pytest.mark.parametrize("abort_error", [asyncio.CancelledError(), TimeoutError()], ids=repr)
 @pytest.mark.parametrize(("deadline_ms", "pause_ms"), [(200, 0), (50, 0), (200, 1_000)])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_an_instance_that_hangs_gets_four_of_sixty_calls_whoever_sets_the_deadline(
+def test_hung_instance_gets_at_most_four_of_sixty_calls(
     policy: str,
     loop: asyncio.AbstractEventLoop,
     seed: int,
-    gives_up: BaseException,
+    abort_error: BaseException,
     deadline_ms: float,
     pause_ms: float,
 ) -> None:
     consumer = Consumer(
-        {"hangs": hangs, "sound": lambda call: 20 if call else 45}, loop, seed, policy
+        {"hangs": hangs, "healthy": lambda call: 20 if call else 45}, loop, seed, policy
     )
     consumer.deadline_ms = deadline_ms
-    consumer.gives_up = gives_up
+    consumer.abort_error = abort_error
 
     assert consumer.call(60, pause_ms=pause_ms)["hangs"] <= 4
 
@@ -114,7 +114,7 @@ def test_an_instance_that_hangs_gets_four_of_sixty_calls_whoever_sets_the_deadli
 @SEEDS
 @pytest.mark.parametrize("others", [slow_at_first, steady])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_alike_replicas_share_the_calls_after_a_slow_first_request(
+def test_equal_replicas_share_calls_after_a_slow_first_call(
     policy: str, loop: asyncio.AbstractEventLoop, seed: int, others: Responder
 ) -> None:
     consumer = Consumer({"a": slow_at_first, "b": others}, loop, seed, policy)
@@ -126,7 +126,7 @@ def test_alike_replicas_share_the_calls_after_a_slow_first_request(
 
 
 @SEEDS
-def test_alike_replicas_share_the_calls_although_no_two_answers_take_the_same_time(
+def test_equal_replicas_share_calls_despite_random_latencies(
     loop: asyncio.AbstractEventLoop, seed: int
 ) -> None:
     rng = Random(f"not the policy's {seed}")
@@ -141,9 +141,7 @@ def test_alike_replicas_share_the_calls_although_no_two_answers_take_the_same_ti
 
 
 @SEEDS
-def test_an_instance_that_hung_and_answers_again_gets_its_share_again(
-    loop: asyncio.AbstractEventLoop, seed: int
-) -> None:
+def test_recovered_instance_regains_its_share(loop: asyncio.AbstractEventLoop, seed: int) -> None:
     consumer = Consumer({"a": steady, "b": steady}, loop, seed)
     consumer.deadline_ms = 200
     consumer.call(200)
@@ -159,7 +157,7 @@ def test_an_instance_that_hung_and_answers_again_gets_its_share_again(
 
 
 @SEEDS
-def test_when_all_have_hung_the_first_that_answers_does_not_get_all_calls(
+def test_instances_share_calls_after_all_have_hung(
     loop: asyncio.AbstractEventLoop, seed: int
 ) -> None:
     consumer = Consumer({"a": hangs, "b": hangs}, loop, seed)

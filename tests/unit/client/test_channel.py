@@ -8,17 +8,22 @@ from typing import Any
 
 import pytest
 
+from tests.support.ports import free_port
+from tests.support.virtual_time import now_s, on_virtual_time
+from tests.support.waiting import wait_until
 from tests.unit.client.scripted import Peer, ScriptedNode, attaches, registers_all, scripted
-from waypost._client.channel import Channel
+from waypost._client.channel import RETIRE_S, Channel
 from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost.errors import Unavailable
 
+pytestmark = on_virtual_time
 
-class Ear:
-    """A listener that keeps what it hears."""
+
+class RecordingListener:
+    """A listener that queues each new connection, and None for each disconnect."""
 
     def __init__(self) -> None:
         self.received: asyncio.Queue[Connection | None] = asyncio.Queue()
@@ -35,14 +40,16 @@ class Ear:
 
 
 def in_order() -> float:
-    """Leaves a shuffle as it was, and makes every wait its longest."""
+    """Return a fake random number that keeps the order in a shuffle and maximizes every delay."""
     return 1 - 1e-9
 
 
-def opened(ear: Ear, *addresses: Address, timeout_s: float = 0.2) -> Channel:
+def open_channel(
+    listener: RecordingListener, *addresses: Address, timeout_s: float = 0.2
+) -> Channel:
     options = ConnectOptions(addresses=addresses, connect_timeout_s=timeout_s)
     channel = Channel(options, random=in_order)
-    channel.open(ear)
+    channel.open(listener)
     return channel
 
 
@@ -52,109 +59,114 @@ async def scenario(
     prepare: Callable[[list[ScriptedNode]], None] = lambda _: None,
     *,
     connect_timeout_s: float = 0.2,
-) -> AsyncIterator[tuple[Channel, Ear, list[ScriptedNode]]]:
+) -> AsyncIterator[tuple[Channel, RecordingListener, list[ScriptedNode]]]:
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(scripted()) for _ in range(count)]
         prepare(nodes)
-        ear = Ear()
-        channel = opened(ear, *(node.address for node in nodes), timeout_s=connect_timeout_s)
+        listener = RecordingListener()
+        channel = open_channel(
+            listener, *(node.address for node in nodes), timeout_s=connect_timeout_s
+        )
         try:
-            yield channel, ear, nodes
+            yield channel, listener, nodes
         finally:
             await channel.close()
 
 
-async def test_a_node_that_accepts_and_never_answers_is_passed_over_within_the_timeout() -> None:
+async def test_silent_node_is_skipped_after_the_connect_timeout() -> None:
     def first_is_silent(nodes: list[ScriptedNode]) -> None:
         nodes[0].is_silent = True
 
     async with scenario(2, first_is_silent) as (channel, _, nodes):
-        began = asyncio.get_running_loop().time()
+        began = now_s()
 
         connection = await channel.connected()
 
         assert connection.address == nodes[1].address
-        assert asyncio.get_running_loop().time() - began < 2
+        assert now_s() - began == pytest.approx(0.2)
 
 
-async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before_its_deadline() -> (
-    None
-):
-    def patiently(nodes: list[ScriptedNode]) -> None:
+async def test_failover_from_a_silent_node_precedes_its_deadline() -> None:
+    def with_long_deadline(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
 
-    async with scenario(2, patiently) as (_, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2, with_long_deadline) as (_, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         task = asyncio.create_task(first.request(wire.STATUS))
         await nodes[0].expect(wire.STATUS)
 
         nodes[0].is_silent = True
-        second = await ear.received.get()
+        second = await listener.received.get()
 
-        assert second is not None, "there was a connection all the time"
+        assert second is not None, "the client must stay connected"
         assert second.address == nodes[1].address
         assert await first.closed == "failed over from an unresponsive node"
         with pytest.raises(Unavailable):
             await task
 
 
-async def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> None:
-    def patiently(nodes: list[ScriptedNode]) -> None:
+async def test_silent_node_is_kept_if_no_other_node_responds() -> None:
+    def with_long_deadline(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
         nodes[1].is_silent = True
 
-    async with scenario(2, patiently, connect_timeout_s=0.05) as (channel, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2, with_long_deadline, connect_timeout_s=0.05) as (
+        channel,
+        listener,
+        nodes,
+    ):
+        first = await listener.received.get()
         assert first is not None
 
         nodes[0].is_silent = True
-        while len(nodes[1].peers) < 2:  # it was asked, in vain, and more than once
-            await asyncio.sleep(0.01)
+        await wait_until(
+            lambda: len(nodes[1].peers) >= 2, "the client has tried twice to fail over"
+        )
         nodes[0].is_silent = False
         await first.fence()
 
         assert channel.connection is first
-        assert ear.received.empty()
+        assert listener.received.empty()
 
 
-async def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
-    def quickly(nodes: list[ScriptedNode]) -> None:
+async def test_connection_to_a_silent_node_ends_at_its_deadline() -> None:
+    def with_short_deadline(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 100, 150
 
-    async with scenario(2, quickly) as (_, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2, with_short_deadline) as (_, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         assert first.address == nodes[0].address
 
         nodes[0].is_silent = True
 
-        assert await ear.received.get() is None
-        second = await ear.received.get()
+        assert await listener.received.get() is None
+        second = await listener.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
 
-async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
-    async with scenario(2) as (channel, ear, nodes):
-        first = await ear.received.get()
+async def test_failover_from_a_stopping_node_completes_its_requests() -> None:
+    async with scenario(2) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         task = asyncio.create_task(first.request(wire.STATUS))
         frame_id, _ = await nodes[0].expect(wire.STATUS)
 
         nodes[0].peer.send(wire.GOING, 0)
-        second = await ear.received.get()
+        second = await listener.received.get()
 
-        assert second is not None, "there was a connection all the time"
+        assert second is not None, "the client must stay connected"
         assert second.address == nodes[1].address
         assert channel.connection is second
-        assert first.is_open, "what is under way is answered before it ends"
-        nodes[0].peer.send(wire.STATE, frame_id, "the last answer")
-        assert wire.decode_text(await task) == "the last answer"
+        assert first.is_open, "the pending request must keep the connection open"
+        nodes[0].peer.send(wire.STATE, frame_id, "last response")
+        assert wire.decode_text(await task) == "last response"
         assert await first.closed == "switched to another node"
 
 
-async def test_repeated_requests_to_leave_do_not_multiply_the_attempts_or_log_lines(
+async def test_repeated_going_frames_share_one_timer_and_log_line(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "waypost.client")
@@ -175,8 +187,8 @@ async def test_repeated_requests_to_leave_do_not_multiply_the_attempts_or_log_li
             timers.append(timer)
         return timer
 
-    async with scenario(2) as (channel, ear, nodes):
-        await ear.received.get()
+    async with scenario(2) as (channel, listener, nodes):
+        await listener.received.get()
         monkeypatch.setattr(channel, "elsewhere", fail)
         monkeypatch.setattr(loop, "call_later", record)
         for _ in range(3):
@@ -188,13 +200,13 @@ async def test_repeated_requests_to_leave_do_not_multiply_the_attempts_or_log_li
 
 
 async def test_closing_during_a_failover_closes_both_connections() -> None:
-    async with scenario(2) as (channel, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         request = asyncio.create_task(first.request(wire.STATUS))
         await nodes[0].expect(wire.STATUS)
         nodes[0].peer.send(wire.GOING, 0)
-        await ear.received.get()
+        await listener.received.get()
 
         await channel.close()
 
@@ -203,73 +215,69 @@ async def test_closing_during_a_failover_closes_both_connections() -> None:
             await request
 
 
-async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
-    async with scenario(2) as (_, ear, nodes):
-        first = await ear.received.get()
+async def test_old_connection_stays_open_until_the_session_moves() -> None:
+    async with scenario(2) as (_, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
-        ear.request_frame = b"the session"
+        listener.request_frame = b"the session"
 
         nodes[0].peer.send(wire.GOING, 0)
         frame_id, _ = await nodes[1].expect(wire.ATTACH)
-        await asyncio.sleep(1.2)  # the log takes longer than a connection is given to retire
+        await asyncio.sleep(RETIRE_S + 0.2)
         assert first.is_open
         nodes[1].peer.send(wire.OUTCOMES, frame_id)
-        assert ear.task is not None
-        await ear.task
+        assert listener.task is not None
+        await listener.task
 
         assert await first.closed == "switched to another node"
 
 
 async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
-    def patiently(nodes: list[ScriptedNode]) -> None:
+    def with_long_deadline(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
 
-        def speak_first(peer: Peer, frame_id: int, body: bytes) -> None:
+        def recover_first_node(peer: Peer, frame_id: int, body: bytes) -> None:
             nodes[0].is_silent = False
             nodes[0].peer.send(wire.BOOKMARK, 1, 1)
             asyncio.get_running_loop().call_later(0.02, peer.node.welcome, peer, frame_id, body)
 
-        nodes[1].responders[wire.HELLO] = speak_first
+        nodes[1].responders[wire.HELLO] = recover_first_node
 
-    async with scenario(2, patiently) as (channel, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2, with_long_deadline) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
 
         nodes[0].is_silent = True
         await nodes[1].expect(wire.HELLO)
-        while nodes[1].peer.writer.transport.is_closing() is False:
-            await asyncio.sleep(0.005)
+        await wait_until(nodes[1].peer.writer.is_closing, "the second connection is closed")
 
         assert channel.connection is first
-        assert ear.received.empty()
+        assert listener.received.empty()
 
 
-async def test_one_address_is_enough_because_each_node_tells_who_the_others_are() -> None:
-    async with scripted() as given, scripted() as other:
-        given.members = (str(given.address), str(other.address), "what is this?")
-        ear = Ear()
-        channel = opened(ear, given.address)
+async def test_advertised_members_are_used_for_failover() -> None:
+    async with scripted() as configured, scripted() as other:
+        configured.members = (str(configured.address), str(other.address), "not an address")
+        listener = RecordingListener()
+        channel = open_channel(listener, configured.address)
         try:
             await channel.connected()
-            given.is_silent = True
-            given.peer.close()
-            while (connection := await channel.connected()).address == given.address:
-                await asyncio.sleep(0)
+            configured.is_silent = True
+            configured.peer.close()
+            await wait_until(lambda: other.peers, "the client connects to the other member")
 
-            assert connection.address == other.address
+            assert (await channel.connected()).address == other.address
         finally:
             await channel.close()
 
 
-async def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_until_it_does() -> (
-    None
-):
+async def test_failover_waits_until_the_other_node_has_a_leader() -> None:
     def in_a_cluster(nodes: list[ScriptedNode]) -> None:
         for node in nodes:
             node.members = tuple(str(each.address) for each in nodes)
 
-    async with scenario(2, in_a_cluster) as (channel, ear, nodes):
-        first = await ear.received.get()
+    async with scenario(2, in_a_cluster) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
         await nodes[1].expect(wire.HELLO)
@@ -278,16 +286,16 @@ async def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_
 
         nodes[1].leader = "n1"
 
-        second = await ear.received.get()
+        second = await listener.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
 
-async def test_a_node_is_not_left_for_itself_under_another_name() -> None:
-    def the_same(nodes: list[ScriptedNode]) -> None:
+async def test_failover_skips_another_address_of_the_same_node() -> None:
+    def with_same_name(nodes: list[ScriptedNode]) -> None:
         nodes[1].name = nodes[0].name
 
-    async with scenario(3, the_same) as (channel, _, nodes):
+    async with scenario(3, with_same_name) as (channel, _, nodes):
         first = await channel.connected()
 
         other = await channel.elsewhere(first)
@@ -297,9 +305,9 @@ async def test_a_node_is_not_left_for_itself_under_another_name() -> None:
         await other.closed
 
 
-async def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
-    async with scenario(1) as (channel, ear, nodes):
-        first = await ear.received.get()
+async def test_only_node_is_used_until_it_stops() -> None:
+    async with scenario(1) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
         await first.fence()
@@ -307,28 +315,27 @@ async def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
 
         nodes[0].peer.close()
 
-        assert await ear.received.get() is None
-        assert (await ear.received.get()) is not None
+        assert await listener.received.get() is None
+        assert (await listener.received.get()) is not None
 
 
-async def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
-    async with scenario(2) as (channel, ear, nodes):
-        first = await ear.received.get()
+async def test_lost_connection_is_replaced_at_another_node() -> None:
+    async with scenario(2) as (channel, listener, nodes):
+        first = await listener.received.get()
         assert first is not None
         nodes[0].peer.close()
 
-        assert await ear.received.get() is None
+        assert await listener.received.get() is None
         second = await channel.connected()
 
         assert second.address == nodes[1].address
 
 
 async def test_connecting_fails_fast_if_no_node_was_ever_reachable() -> None:
-    async with scripted() as node:
-        dead = node.address
-    channel = opened(Ear(), dead)
+    dead = Address("127.0.0.1", free_port())
+    channel = open_channel(RecordingListener(), dead)
     try:
-        for patient in (False, True):  # never connected: there is nothing to be patient for
+        for patient in (False, True):  # Patience applies only after a first connection.
             with pytest.raises(Unavailable, match=f"{dead}: connection refused"):
                 await channel.connected(patient=patient)
     finally:
@@ -338,15 +345,11 @@ async def test_connecting_fails_fast_if_no_node_was_ever_reachable() -> None:
 async def test_patient_connect_waits_for_a_previously_reachable_registry() -> None:
     async with scenario(1) as (channel, _, nodes):
         await channel.connected()
-        nodes[0].responders.pop(wire.HELLO)  # from now on nobody is welcomed
+        nodes[0].responders.pop(wire.HELLO)  # The node no longer completes handshakes.
         nodes[0].peer.close()
-        await asyncio.sleep(0)
-        while True:
-            try:
-                await channel.connected(patient=False)
-            except Unavailable:
-                break
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: channel.connection is None, "the connection is lost")
+        with pytest.raises(Unavailable):
+            await channel.connected(patient=False)
 
         waiting = asyncio.create_task(channel.connected())
         nodes[0].responders[wire.HELLO] = ScriptedNode.welcome
@@ -354,27 +357,27 @@ async def test_patient_connect_waits_for_a_previously_reachable_registry() -> No
         assert (await waiting).is_open
 
 
-async def test_a_node_can_be_left_because_it_cannot_do_its_work() -> None:
-    async with scenario(2) as (channel, ear, nodes):
+async def test_leave_fails_over_to_another_node() -> None:
+    async with scenario(2) as (channel, listener, nodes):
         assert (await channel.connected()).address == nodes[0].address
-        await ear.received.get()
+        await listener.received.get()
 
         channel.leave()
 
-        second = await ear.received.get()
+        second = await listener.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
 
-async def test_losing_the_registry_and_finding_it_again_is_logged(
+async def test_disconnect_and_reconnect_are_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.INFO, "waypost"):
-        async with scenario(1) as (_, ear, nodes):
-            await ear.received.get()
+        async with scenario(1) as (_, listener, nodes):
+            await listener.received.get()
             nodes[0].peer.close()
-            await ear.received.get()
-            await ear.received.get()
+            await listener.received.get()
+            await listener.received.get()
     output = [record.getMessage() for record in caplog.records]
     assert [line.split(" at ")[0] for line in output] == [
         "Connected to the registry",
@@ -383,7 +386,7 @@ async def test_losing_the_registry_and_finding_it_again_is_logged(
     ]
 
 
-async def test_a_closed_link_connects_no_more() -> None:
+async def test_closed_channel_does_not_reconnect() -> None:
     async with scenario(1) as (channel, _, _):
         connection = await channel.connected()
         await channel.close()
@@ -393,7 +396,7 @@ async def test_a_closed_link_connects_no_more() -> None:
             await channel.connected()
 
 
-async def test_everything_under_way_at_a_close_is_said_first() -> None:
+async def test_close_flushes_pending_frames() -> None:
     async with scenario(1) as (channel, _, nodes):
         nodes[0].responders[wire.WRITE] = registers_all
         nodes[0].responders[wire.ATTACH] = attaches
@@ -404,7 +407,7 @@ async def test_everything_under_way_at_a_close_is_said_first() -> None:
         assert (await nodes[0].expect(wire.UNWATCH))[0] == 5
 
 
-async def test_another_nodes_connection_can_be_had_beside_the_current_one() -> None:
+async def test_elsewhere_opens_a_second_connection() -> None:
     async with scenario(2) as (channel, _, nodes):
         current = await channel.connected()
         other = await channel.elsewhere(current)
@@ -418,10 +421,10 @@ async def test_another_nodes_connection_can_be_had_beside_the_current_one() -> N
         assert channel.connection is current
 
 
-async def test_a_host_name_is_as_good_as_an_address() -> None:
+async def test_node_address_may_be_a_host_name() -> None:
     async with scripted() as node:
         address = Address("localhost", node.address.port)
-        channel = opened(Ear(), address, timeout_s=2)
+        channel = open_channel(RecordingListener(), address, timeout_s=2)
         try:
             assert (await channel.connected()).address == address
         finally:

@@ -1,22 +1,22 @@
 """Tests for the health checks that a provider passes to ``register``."""
 
 import asyncio
-import socket
 
 import pytest
 
 import waypost
+from tests.support.ports import free_port
 from waypost._client.check import Check, complete_checks
 from waypost._protocol.health_checks import Check as Declared
 from waypost.errors import Invalid
 
 
-def of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:
+def targets_of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:
     return [(each.id, each.kind, each.target) for each in complete_checks(checks, host, 8080)]
 
 
 def test_relative_check_target_uses_the_instance_host_and_port() -> None:
-    assert of(
+    assert targets_of(
         Check(http="/health"),
         Check(http=":9000/health"),
         Check(http="https://example.org/x"),
@@ -37,11 +37,13 @@ def test_relative_check_target_uses_the_instance_host_and_port() -> None:
         ("grpc-3", "grpc", "10.0.0.1:9002/orders"),
         ("grpc-4", "grpc", "10.0.0.9:1/orders"),
     ]
-    assert of(Check(http="/", tls=True), host="::1") == [("http", "http", "https://[::1]:8080/")]
+    assert targets_of(Check(http="/", tls=True), host="::1") == [
+        ("http", "http", "https://[::1]:8080/")
+    ]
 
 
-def test_seconds_and_all_other_fields_reach_the_registry() -> None:
-    given = Check(
+def test_check_is_converted_with_all_fields_in_milliseconds() -> None:
+    check = Check(
         http="/health",
         interval=2.5,
         timeout=0.5,
@@ -54,7 +56,7 @@ def test_seconds_and_all_other_fields_reach_the_registry() -> None:
         deregister_after=60,
         id="page",
     )
-    assert complete_checks([given], "10.0.0.1", 80) == (
+    assert complete_checks([check], "10.0.0.1", 80) == (
         Declared(
             "page",
             kind="http",
@@ -92,14 +94,7 @@ async def test_invalid_check_is_rejected_before_any_request(
         assert refused.value.field == field
 
 
-def closed_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
-
-
-async def test_an_instance_passes_once_its_check_does_and_not_before(address: str) -> None:
+async def test_instance_is_critical_until_its_check_passes(address: str) -> None:
     server = await asyncio.start_server(lambda r, w: w.close(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with waypost.connect(address, cache_dir=None) as registry, server:
@@ -112,31 +107,33 @@ async def test_an_instance_passes_once_its_check_does_and_not_before(address: st
                     break
             assert received in (
                 [("up", "critical"), ("changed", "passing")],
-                [("up", "passing")],  # found before the watch stood
+                [("up", "passing")],  # The first probe preceded the watch's snapshot.
             )
         assert (await registry.resolve("c1", health="any")).instances == ()
 
 
-def test_another_list_replaces_the_checks_and_an_empty_one_drops_them(address: str) -> None:
+def test_update_replaces_or_removes_the_checks(address: str) -> None:
     with waypost.connect(address, cache_dir=None) as registry:
         dead = Check(tcp=True)
-        with registry.register("c2", port=closed_port(), host="127.0.0.1", checks=[dead]) as mine:
+        with registry.register(
+            "c2", port=free_port(), host="127.0.0.1", checks=[dead]
+        ) as registration:
             (record,) = registry.resolve("c2", health="any").records
             assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
-            mine.update(weight=3)
+            registration.update(weight=3)
             assert registry.resolve("c2").instances == ()
-            mine.update(checks=[Check(tcp=True, id="port")])
+            registration.update(checks=[Check(tcp=True, id="port")])
             (record,) = registry.resolve("c2", health="any").records
             assert record.why == "check 'port' is critical"
 
-            mine.update(checks=[])
+            registration.update(checks=[])
 
             (record,) = registry.resolve("c2").records
             assert (record.health, record.instance.weight) == ("passing", 3)
 
 
-def test_the_plain_classes_ask_for_checks_too(address: str) -> None:
+def test_service_provider_accepts_checks(address: str) -> None:
     with waypost.ServiceRegistry(address) as registry:
-        url = f"http://127.0.0.1:{closed_port()}"
+        url = f"http://127.0.0.1:{free_port()}"
         with waypost.ServiceProvider("c3", url, registry, checks=[Check(http="/health")]):
             assert registry.get_services("c3") == []

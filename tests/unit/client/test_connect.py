@@ -1,14 +1,16 @@
+"""Tests for the arguments and defaults of ``waypost.connect``."""
+
 import asyncio
-import socket
 from pathlib import Path
 
 import pytest
 
 import waypost
-from waypost.errors import Invalid, Unavailable
+from waypost._client.connect import connect_options
+from waypost.errors import Invalid
 
 
-def test_the_same_call_serves_async_with_and_with(address: str) -> None:
+def test_connect_supports_with_and_async_with(address: str) -> None:
     async def run() -> str:
         async with waypost.connect(address, cache_dir=None) as registry:
             assert isinstance(registry, waypost.Registry)
@@ -19,7 +21,7 @@ def test_the_same_call_serves_async_with_and_with(address: str) -> None:
         assert registry.status().cluster == asyncio.run(run())
 
 
-def test_without_an_address_the_environment_says_where(
+def test_address_defaults_to_the_environment_variable(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WAYPOST", f"waypost://{address}")
@@ -28,34 +30,24 @@ def test_without_an_address_the_environment_says_where(
         assert registry.status().role == "leader"
 
 
-def test_without_anything_it_is_the_default_port_of_this_host(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_default_address_is_port_8300_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST", "")
 
-    with socket.socket() as probe:
-        if probe.connect_ex(("127.0.0.1", 8300)) == 0:
-            pytest.skip("somebody runs a registry at the default port of this host")
-
-    with (
-        waypost.connect(cache_dir=None) as registry,
-        pytest.raises(Unavailable, match=r"127\.0\.0\.1:8300: connection refused"),
-    ):
-        registry.status()
+    assert [str(address) for address in connect_options().addresses] == ["127.0.0.1:8300"]
 
 
-def test_several_addresses_are_one_registry(address: str) -> None:
+def test_unreachable_address_in_a_list_is_skipped(address: str) -> None:
     with waypost.connect(f"waypost://127.0.0.1:1,{address}", cache_dir=None) as registry:
         assert registry.status().role == "leader"
 
 
-@pytest.mark.parametrize("given", [{"timeout": 0}, {"connect_timeout": -1}])
-def test_a_timeout_that_is_none_is_refused(given: dict[str, float]) -> None:
+@pytest.mark.parametrize("options", [{"timeout": 0}, {"connect_timeout": -1}])
+def test_timeout_must_be_positive(options: dict[str, float]) -> None:
     with pytest.raises(Invalid, match="greater than 0"):
-        waypost.connect("127.0.0.1:1", **given)  # type: ignore[arg-type]
+        waypost.connect("127.0.0.1:1", **options)  # type: ignore[arg-type]
 
 
-def test_a_bad_address_is_refused_at_once() -> None:
+def test_malformed_address_is_rejected_before_connecting() -> None:
     with pytest.raises(Invalid, match="not a port"):
         waypost.connect("127.0.0.1:http")
 
@@ -72,7 +64,7 @@ def test_user_without_a_home_directory_can_connect(
         assert registry.service("no-home").pick()
 
 
-def test_the_cache_goes_where_it_is_told_to(
+def test_cache_dir_selects_or_disables_the_disk_cache(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "xdg"))

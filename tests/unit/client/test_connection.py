@@ -1,17 +1,23 @@
+"""Tests for the handshake, requests and keep-alive of one connection to a node."""
+
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
 
+from tests.support.ports import free_port
+from tests.support.virtual_time import on_virtual_time, stall
 from tests.unit.client.scripted import Peer, ScriptedNode, scripted
+from waypost._client import host_names
 from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import encode_frame
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
+
+pytestmark = on_virtual_time
 
 
 @asynccontextmanager
@@ -28,7 +34,7 @@ async def scenario(
             await connection.closed
 
 
-async def test_it_says_hello_and_is_welcomed() -> None:
+async def test_handshake_exchanges_hello_and_welcome() -> None:
     async with scenario() as (node, connection):
         _, body = await node.expect(wire.HELLO)
 
@@ -38,9 +44,7 @@ async def test_it_says_hello_and_is_welcomed() -> None:
         assert connection.local_host == "127.0.0.1"
 
 
-async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have_the_same_id() -> (
-    None
-):
+async def test_connections_of_a_client_share_its_name_and_frame_ids() -> None:
     async with scripted() as node:
         identity = ClientOrigin()
         connections = [await open_connection(node.address, 1.0, identity) for _ in range(2)]
@@ -53,18 +57,18 @@ async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have
             await connection.closed
 
 
-async def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
+async def test_responses_are_matched_to_requests_by_id() -> None:
     async with scenario() as (node, connection):
         tasks = [asyncio.create_task(connection.request(wire.STATUS)) for _ in range(3)]
         ids = [(await node.expect(wire.STATUS))[0] for _ in range(3)]
 
         for number in (2, 0, 1):
-            node.peer.send(wire.STATE, ids[number], f"answer {number}")
+            node.peer.send(wire.STATE, ids[number], f"response {number}")
 
         assert [wire.decode_text(await task) for task in tasks] == [
-            "answer 0",
-            "answer 1",
-            "answer 2",
+            "response 0",
+            "response 1",
+            "response 2",
         ]
         assert 0 not in ids
 
@@ -79,7 +83,7 @@ async def test_answers_find_their_requests_in_whatever_order_they_come() -> None
         ("from-the-future", WaypostError),
     ],
 )
-async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: type) -> None:
+async def test_fault_is_raised_as_the_error_for_its_code(code: str, kind: type) -> None:
     def refuse(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, code, "because", field="port", retry_after=2.5)
 
@@ -93,7 +97,7 @@ async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: typ
         assert getattr(caught.value, "retry_after", 2.5) == 2.5
 
 
-async def test_a_ping_is_answered_at_once_with_its_id() -> None:
+async def test_ping_gets_a_pong_with_the_same_id() -> None:
     async with scenario() as (node, _):
         node.peer.send(wire.PING, 77)
 
@@ -102,24 +106,22 @@ async def test_a_ping_is_answered_at_once_with_its_id() -> None:
         assert frame_id == 77
 
 
-async def test_it_pings_when_nothing_else_is_said() -> None:
-    def quickly(node: ScriptedNode) -> None:
+async def test_idle_connection_sends_pings() -> None:
+    def with_short_intervals(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 10_000
 
-    async with scenario(quickly) as (node, connection):
+    async with scenario(with_short_intervals) as (node, connection):
         for _ in range(3):
             await node.pings.acquire()
 
         assert connection.is_open
 
 
-async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits_hears_why() -> (
-    None
-):
-    def quickly(node: ScriptedNode) -> None:
+async def test_requests_fail_when_the_node_is_silent_past_the_deadline() -> None:
+    def with_short_intervals(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 100
 
-    async with scenario(quickly) as (node, connection):
+    async with scenario(with_short_intervals) as (node, connection):
         node.is_silent = True
 
         with pytest.raises(Unavailable, match="no data received"):
@@ -128,7 +130,7 @@ async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits
             await connection.request(wire.STATUS)
 
 
-async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
+async def test_broken_connection_fails_all_pending_requests() -> None:
     async with scenario() as (node, connection):
         waiting = [
             asyncio.create_task(connection.request(wire.STATUS)),
@@ -150,7 +152,7 @@ async def test_requests_beyond_the_in_flight_limit_wait() -> None:
         ]
         for _ in range(UNDER_WAY_MAX):
             frame_id, _ = await node.expect(wire.STATUS)
-        await connection_is_idle(connection)
+        await round_trip(connection)
         assert node.received.empty()
 
         node.peer.send(wire.STATE, frame_id, "done")
@@ -161,12 +163,12 @@ async def test_requests_beyond_the_in_flight_limit_wait() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def connection_is_idle(connection: Connection) -> None:
-    """A round trip that does not queue behind the others: all that was sent has been heard."""
+async def round_trip(connection: Connection) -> None:
+    """Wait until the node has read all frames. Unlike a request, this bypasses the queue."""
     await connection.start_request(wire.PING)
 
 
-async def test_an_answer_that_comes_too_late_is_ignored() -> None:
+async def test_response_to_a_canceled_request_is_ignored() -> None:
     async with scenario() as (node, connection):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
@@ -186,9 +188,7 @@ async def test_an_answer_that_comes_too_late_is_ignored() -> None:
         (b"\xff" * 64, "violated the protocol"),
     ],
 )
-async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(
-    garbage: bytes, cause: str
-) -> None:
+async def test_port_of_another_protocol_is_reported(garbage: bytes, cause: str) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(garbage)
         await reader.read()
@@ -201,29 +201,29 @@ async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(
             await open_connection(address, 1.0, ClientOrigin())
 
 
-async def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
+async def test_fault_without_an_id_is_the_close_reason() -> None:
     async with scenario() as (node, connection):
         node.peer.send(wire.FAULT, 0, wire.Fault("unknown-session", "its lease is over"))
 
         assert await connection.closed == "its lease is over"
 
 
-async def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:
+async def test_handshake_with_a_silent_node_times_out() -> None:
     async with scripted() as node:
         node.is_silent = True
         with pytest.raises(Unavailable, match="no handshake response within"):
             await open_connection(node.address, 0.1, ClientOrigin())
 
 
-async def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear() -> None:
+async def test_client_stall_does_not_time_out_the_handshake() -> None:
     async with scripted() as node:
         loop = asyncio.get_running_loop()
 
-        def be_busy(peer: Peer, frame_id: int, body: bytes) -> None:
-            time.sleep(0.25)  # all that runs on this event loop stands still
+        def stall_then_welcome(peer: Peer, frame_id: int, body: bytes) -> None:
+            stall(0.25)
             loop.call_soon(ScriptedNode.welcome, peer, frame_id, body)
 
-        node.responders[wire.HELLO] = be_busy
+        node.responders[wire.HELLO] = stall_then_welcome
 
         connection = await open_connection(node.address, 0.2, ClientOrigin())
 
@@ -231,32 +231,33 @@ async def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear
         await connection.closed
 
 
-async def test_a_connection_is_not_ended_for_what_this_process_was_too_busy_to_hear() -> None:
-    def quickly(node: ScriptedNode) -> None:
+async def test_client_stall_does_not_close_the_connection() -> None:
+    def with_short_intervals(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 100
 
-    async with scenario(quickly) as (_, connection):
+    async with scenario(with_short_intervals) as (_, connection):
         for _ in range(3):
-            time.sleep(0.15)
+            stall(0.15)
             await connection.fence()
 
         assert connection.is_open
 
 
-async def test_a_port_where_nobody_listens_is_refused_in_plain_words() -> None:
-    async with scripted() as node:
-        address = node.address
+async def test_closed_port_is_reported_as_connection_refused() -> None:
+    address = Address("127.0.0.1", free_port())
     with pytest.raises(Unavailable, match=r"^connection refused$"):
         await open_connection(address, 1.0, ClientOrigin())
 
 
-async def test_a_host_that_does_not_exist_is_unavailable() -> None:
+async def test_unknown_host_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Virtual time does not wait for the lookup's thread, so the lookup would always time out.
+    monkeypatch.setattr(host_names, "start_thread", lambda run, _: run())
     for host in ("does-not-exist.invalid", "x" * 100 + ".invalid"):
         with pytest.raises(Unavailable):
             await open_connection(Address(host, 1), 5.0, ClientOrigin())
 
 
-async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
+async def test_duplicate_write_response_is_delivered_once() -> None:
     def responds_twice(peer: Peer, frame_id: int, body: bytes) -> None:
         for _ in range(2):
             peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [1]))
@@ -273,7 +274,7 @@ async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> No
         assert received == [(wire.OUTCOMES, write_id)]
 
 
-async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
+async def test_retired_connection_waits_for_pending_writes() -> None:
     async with scenario() as (node, connection):
         connection.send_write(connection.next_id(), b"")
         frame_id, _ = await node.expect(wire.WRITE)
@@ -285,7 +286,7 @@ async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> Non
         assert await connection.closed == "switched to another node"
 
 
-async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
+async def test_retired_connection_waits_for_pending_requests() -> None:
     async with scenario() as (node, connection):
         task = asyncio.create_task(connection.request(wire.STATUS))
         frame_id, _ = await node.expect(wire.STATUS)
@@ -298,7 +299,7 @@ async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
         assert await connection.closed == "switched to another node"
 
 
-class Clocked:
+class ClockedConnection:
     """A connection without a socket, on an event loop whose clock the test moves."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, lease_ms: int = 10_000) -> None:
@@ -326,20 +327,20 @@ class Clocked:
 
 
 @pytest.fixture
-def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Clocked]]:
-    made: list[Clocked] = []
+def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., ClockedConnection]]:
+    connections: list[ClockedConnection] = []
 
-    def make(**options: int) -> Clocked:
-        made.append(Clocked(monkeypatch, **options))
-        return made[-1]
+    def make(**options: int) -> ClockedConnection:
+        connections.append(ClockedConnection(monkeypatch, **options))
+        return connections[-1]
 
     yield make
-    for each in made:
+    for each in connections:
         each.connection.connection_lost(None)
 
 
 async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
-    clocked: Callable[..., Clocked], monkeypatch: pytest.MonkeyPatch
+    clocked: Callable[..., ClockedConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     link = clocked()
     monkeypatch.setattr(link.connection, "_look", look := Mock())
@@ -354,8 +355,8 @@ async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
 @pytest.mark.parametrize(
     ("lease_ms", "delay_s"), [(0, 2.5), (10_000, 2.5), (9_999, 0), (500, 0)], ids=str
 )
-async def test_hung_node_is_detected_within_half_a_default_lease_and_sooner_with_a_short_one(
-    clocked: Callable[..., Clocked], lease_ms: int, delay_s: float
+async def test_hung_node_is_detected_sooner_with_a_short_lease(
+    clocked: Callable[..., ClockedConnection], lease_ms: int, delay_s: float
 ) -> None:
     link = clocked(lease_ms=lease_ms)
 
@@ -366,8 +367,8 @@ async def test_hung_node_is_detected_within_half_a_default_lease_and_sooner_with
     link.transport.abort.assert_called_once()
 
 
-async def test_request_on_an_idle_connection_detects_a_hung_node_in_two_seconds(
-    clocked: Callable[..., Clocked],
+async def test_request_on_an_idle_connection_detects_a_hung_node(
+    clocked: Callable[..., ClockedConnection],
 ) -> None:
     link = clocked()
     await link.run_until(0.5)
@@ -379,7 +380,7 @@ async def test_request_on_an_idle_connection_detects_a_hung_node_in_two_seconds(
 
 
 async def test_connection_is_not_idle_while_a_response_is_outstanding(
-    clocked: Callable[..., Clocked],
+    clocked: Callable[..., ClockedConnection],
 ) -> None:
     link = clocked()
     link.connection.send_write(7, b"")
@@ -391,7 +392,9 @@ async def test_connection_is_not_idle_while_a_response_is_outstanding(
     assert link.silent_at[0] == 3
 
 
-async def test_client_that_only_receives_still_pings(clocked: Callable[..., Clocked]) -> None:
+async def test_client_that_only_receives_still_pings(
+    clocked: Callable[..., ClockedConnection],
+) -> None:
     link = clocked()
 
     for end in range(1, 5):
@@ -402,7 +405,7 @@ async def test_client_that_only_receives_still_pings(clocked: Callable[..., Cloc
 
 
 async def test_idle_connection_that_cannot_finish_closing_is_aborted(
-    clocked: Callable[..., Clocked],
+    clocked: Callable[..., ClockedConnection],
 ) -> None:
     link = clocked()
 

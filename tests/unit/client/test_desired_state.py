@@ -1,3 +1,5 @@
+"""Tests for the commands that bring the registry in line with a client's registrations."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,7 +27,7 @@ def desired(instance_id: str = "o1") -> DesiredInstance:
     return DesiredInstance(Instance("orders", instance_id, "10.0.0.1", 80), "session", "passing")
 
 
-def held(incarnation: int = 5) -> tuple[DesiredState, DesiredInstance]:
+def registered(incarnation: int = 5) -> tuple[DesiredState, DesiredInstance]:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (due,) = registrations.due()
@@ -43,8 +45,8 @@ def test_new_registration_is_due_once() -> None:
     assert registrations.due() == []
 
 
-def test_the_incarnation_that_was_given_is_named_from_then_on() -> None:
-    registrations, wanted = held(incarnation=5)
+def test_updates_carry_the_assigned_incarnation() -> None:
+    registrations, wanted = registered(incarnation=5)
 
     registrations.alter(wanted, health="warning", why="slow")
     (due,) = registrations.due()
@@ -55,7 +57,7 @@ def test_the_incarnation_that_was_given_is_named_from_then_on() -> None:
     assert (due.command.health, due.command.why) == ("warning", "slow")
 
 
-def test_a_change_during_an_answer_is_said_after_it_and_not_beside_it() -> None:
+def test_change_during_a_write_is_sent_after_its_response() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (first,) = registrations.due()
@@ -70,14 +72,14 @@ def test_a_change_during_an_answer_is_said_after_it_and_not_beside_it() -> None:
     assert second.command.instance.incarnation == 5
 
 
-HERE = {("orders", "o1"): 5}
+SESSION_HOLDS_O1 = {("orders", "o1"): 5}
 
 
 @pytest.mark.parametrize("holds", [None, {}, {("orders", "o1"): 4}, {("orders", "o2"): 5}])
-def test_registration_missing_from_the_session_is_resent_with_its_incarnation(
+def test_missing_registration_is_resent_with_its_incarnation(
     holds: dict[tuple[str, str], int] | None,
 ) -> None:
-    registrations, wanted = held(incarnation=5)
+    registrations, wanted = registered(incarnation=5)
 
     registrations.attached(9, holds)
     (due,) = registrations.due()
@@ -88,14 +90,14 @@ def test_registration_missing_from_the_session_is_resent_with_its_incarnation(
 
 
 def test_registration_held_by_the_session_is_not_resent() -> None:
-    registrations, _ = held(incarnation=5)
+    registrations, _ = registered(incarnation=5)
 
-    registrations.attached(9, HERE)
+    registrations.attached(9, SESSION_HOLDS_O1)
 
     assert registrations.due() == []
 
 
-def test_a_permanent_instance_is_due_again_only_when_the_registry_has_lost_its_data() -> None:
+def test_permanent_instance_is_resent_only_after_data_loss() -> None:
     registrations = DesiredState()
     registrations.add(DesiredInstance(Instance("orders", "o1", "10.0.0.1", 80), "", "passing"))
     (due,) = registrations.due()
@@ -120,7 +122,7 @@ def test_in_flight_registration_stays_in_flight_when_the_session_attaches() -> N
     assert registrations.due() == []
 
 
-def test_an_answer_from_before_the_session_was_attached_gives_way_to_what_it_held_then() -> None:
+def test_response_older_than_the_attach_is_overruled() -> None:
     registrations = DesiredState()
     registrations.add(desired())
     (due,) = registrations.due()
@@ -134,30 +136,33 @@ def test_an_answer_from_before_the_session_was_attached_gives_way_to_what_it_hel
     assert again.command.instance.incarnation == 5
 
 
-def test_an_answer_from_before_counts_if_the_session_holds_what_it_gave() -> None:
+def test_response_older_than_the_attach_counts_if_confirmed() -> None:
     registrations = DesiredState()
     registrations.add(desired())
     (due,) = registrations.due()
 
-    registrations.attached(9, HERE)
+    registrations.attached(9, SESSION_HOLDS_O1)
     registrations.completed(due, 5, 8)
 
     assert due.desired.state == "registered"
     assert registrations.due() == []
 
 
-def test_a_write_that_the_registry_forgot_is_due_again_as_another() -> None:
-    registrations, wanted = held()
+def test_write_refused_as_too_old_is_sent_as_a_new_write() -> None:
+    registrations, wanted = registered()
     registrations.alter(wanted, health="warning")
     (due,) = registrations.due()
 
-    assert registrations.completed(due, Refused("too-old", "who knows"), 9) is False
+    assert (
+        registrations.completed(due, Refused("too-old", "the outcome is no longer known"), 9)
+        is False
+    )
 
     assert wanted.state == "registered"
     assert len(registrations.due()) == 1
 
 
-def test_the_answer_to_what_was_given_up_is_not_counted() -> None:
+def test_response_to_an_abandoned_write_is_ignored() -> None:
     registrations = DesiredState()
     registrations.add(desired())
     (old,) = registrations.due()
@@ -167,17 +172,17 @@ def test_the_answer_to_what_was_given_up_is_not_counted() -> None:
     assert registrations.completed(old, 3, 1) is False
     registrations.failed(old)
 
-    assert registrations.due() == [], "the new command is still under way"
+    assert registrations.due() == [], "the new command is still in flight"
     registrations.completed(new, 4, 2)
     assert new.desired.instance.incarnation == 4
 
 
-def test_a_superseded_registration_stands_down_and_never_speaks_again() -> None:
-    registrations, wanted = held()
+def test_superseded_registration_sends_no_more_commands() -> None:
+    registrations, wanted = registered()
     registrations.attached(9, {})
     (due,) = registrations.due()
 
-    registrations.completed(due, Refused("superseded", "a newer life"), 10)
+    registrations.completed(due, Refused("superseded", "a newer incarnation exists"), 10)
     registrations.attached(11, {})
 
     assert wanted.state == "superseded"
@@ -189,7 +194,7 @@ def test_a_superseded_registration_stands_down_and_never_speaks_again() -> None:
     assert registrations.due() == []
 
 
-def test_superseded_notice_before_the_response_takes_effect_on_completion() -> None:
+def test_early_superseded_notice_applies_on_completion() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (due,) = registrations.due()
@@ -201,14 +206,14 @@ def test_superseded_notice_before_the_response_takes_effect_on_completion() -> N
 
 
 def test_superseded_notice_for_an_older_incarnation_is_ignored() -> None:
-    registrations, wanted = held(12)
+    registrations, wanted = registered(12)
 
     assert registrations.superseded(Holding("orders", "o1", 9)) is None
     assert registrations.superseded(Holding("orders", "o1", 13)) is wanted
 
 
-def test_a_session_that_is_gone_is_attached_again_and_the_registration_with_it() -> None:
-    registrations, wanted = held()
+def test_unknown_session_triggers_attach_and_resend() -> None:
+    registrations, wanted = registered()
     registrations.alter(wanted, health="warning")
     (due,) = registrations.due()
 
@@ -218,7 +223,7 @@ def test_a_session_that_is_gone_is_attached_again_and_the_registration_with_it()
     assert len(registrations.due()) == 1
 
 
-def test_any_other_refusal_ends_the_registration_with_its_reason() -> None:
+def test_other_refusal_ends_the_registration_with_its_error() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (due,) = registrations.due()
@@ -229,8 +234,8 @@ def test_any_other_refusal_ends_the_registration_with_its_reason() -> None:
     assert isinstance(wanted.error, Rejected)
 
 
-def test_leaving_deregisters_that_life_and_no_other() -> None:
-    registrations, wanted = held(incarnation=5)
+def test_leave_deregisters_only_the_own_incarnation() -> None:
+    registrations, wanted = registered(incarnation=5)
 
     registrations.leave(wanted)
     (due,) = registrations.due()
@@ -242,8 +247,8 @@ def test_leaving_deregisters_that_life_and_no_other() -> None:
 
 
 @pytest.mark.parametrize("code", ["unknown-service", "unknown-instance", "superseded"])
-def test_leaving_what_is_gone_already_is_no_error(code: str) -> None:
-    registrations, wanted = held()
+def test_leave_succeeds_if_the_instance_is_already_gone(code: str) -> None:
+    registrations, wanted = registered()
     registrations.leave(wanted)
     (due,) = registrations.due()
 
@@ -253,8 +258,8 @@ def test_leaving_what_is_gone_already_is_no_error(code: str) -> None:
     assert wanted.error is None
 
 
-def test_leaving_while_disconnected_is_said_on_the_next_connection() -> None:
-    registrations, wanted = held(incarnation=5)
+def test_leave_replaces_a_pending_registration() -> None:
+    registrations, wanted = registered(incarnation=5)
     registrations.attached(9, {})
 
     registrations.leave(wanted)
@@ -262,7 +267,7 @@ def test_leaving_while_disconnected_is_said_on_the_next_connection() -> None:
     assert [due.command for due in registrations.due()] == [Deregister("orders", "o1", 5)]
 
 
-def test_leaving_before_anything_was_said_says_nothing() -> None:
+def test_leave_before_the_first_write_sends_nothing() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
 
@@ -272,15 +277,15 @@ def test_leaving_before_anything_was_said_says_nothing() -> None:
     assert registrations.due() == []
 
 
-def test_the_same_id_is_not_registered_twice_by_one_client() -> None:
-    registrations, _ = held()
+def test_duplicate_id_in_one_client_is_invalid() -> None:
+    registrations, _ = registered()
 
     with pytest.raises(Invalid, match="already"):
         registrations.add(desired())
 
 
 def test_deregistered_instance_cannot_be_updated() -> None:
-    registrations, wanted = held()
+    registrations, wanted = registered()
     registrations.leave(wanted)
 
     with pytest.raises(Rejected, match="deregistered"):
@@ -289,12 +294,12 @@ def test_deregistered_instance_cannot_be_updated() -> None:
 
 @given(st.data())
 def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataObject) -> None:
-    """Answers are lost, sessions end, and what is under way is said again until it is answered."""
+    """Responses get lost and sessions end. A write is resent until it has a response."""
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     catalog = Catalog()
-    under_way: list[tuple[int, Due]] = []
-    made = 0
+    in_flight: list[tuple[int, Due]] = []
+    sent_count = 0
 
     def apply(command: Command, origin: Origin | None = None) -> tuple[int, Outcome]:
         index = catalog.revision + 1
@@ -311,16 +316,16 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
         registrations.attached(revision, {(one.service, one.id): one.incarnation for one in holds})
 
     def send() -> None:
-        nonlocal made
+        nonlocal sent_count
         for due in registrations.due():
-            made += 1
-            under_way.append((made, due))
+            sent_count += 1
+            in_flight.append((sent_count, due))
 
-    def carry_out(number: int, due: Due) -> tuple[int, Outcome]:
+    def apply_write(number: int, due: Due) -> tuple[int, Outcome]:
         return apply(due.command, Origin("client", number))
 
     def respond(number: int, due: Due) -> None:
-        revision, outcome = carry_out(number, due)
+        revision, outcome = apply_write(number, due)
         if registrations.completed(due, outcome, revision):
             attach()
 
@@ -332,10 +337,10 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
             registrations.alter(wanted, health=health)
         elif step == "send":
             send()
-        elif step == "respond" and under_way:
-            respond(*under_way.pop(0))
-        elif step == "lose" and under_way:
-            carry_out(*under_way[0])  # it took effect, and nobody hears of it
+        elif step == "respond" and in_flight:
+            respond(*in_flight.pop(0))
+        elif step == "lose" and in_flight:
+            apply_write(*in_flight[0])  # The write is applied, but its response is lost.
         elif step == "expire":
             apply(Detach("session"))
         elif step == "attach":
@@ -346,8 +351,8 @@ def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataO
     attach()
     for _ in range(5):
         send()
-        while under_way:
-            respond(*under_way.pop(0))
+        while in_flight:
+            respond(*in_flight.pop(0))
 
     records = catalog.service("orders") or {}
     if wanted.state == "left":

@@ -1,3 +1,5 @@
+"""Tests for the order of addresses and the delays when a client reconnects."""
+
 from collections.abc import Iterator
 from random import Random
 
@@ -15,7 +17,7 @@ def almost_one() -> float:
 
 
 def failed_round(failover: Failover, count: int) -> list[int]:
-    """Fail ``count`` times and return what was waited before each attempt."""
+    """Fail ``count`` attempts, and return the delay before each of them."""
     waits = []
     for _ in range(count):
         attempt = failover.next()
@@ -31,7 +33,7 @@ def tried(failover: Failover) -> Iterator[Address]:
         yield attempt.address
 
 
-def test_a_round_tries_every_address_once_without_waiting() -> None:
+def test_first_round_tries_every_address_without_delay() -> None:
     failover = Failover([A, B, C], Random(1).random)
 
     addresses = tried(failover)
@@ -40,13 +42,13 @@ def test_a_round_tries_every_address_once_without_waiting() -> None:
     assert failover.has_tried_all
 
 
-def test_after_a_whole_round_it_waits_twice_as_long_before_each_attempt() -> None:
+def test_delay_doubles_after_the_first_round() -> None:
     failover = Failover([A, B], almost_one)
 
     assert failed_round(failover, 6) == [0, 0, 49, 99, 199, 399]
 
 
-def test_an_answer_is_waited_for_longer_with_each_round_until_a_connection_has_lived() -> None:
+def test_connect_timeout_doubles_until_a_connection_lasts() -> None:
     failover = Failover([A, B], almost_one)
 
     patience = []
@@ -60,7 +62,7 @@ def test_an_answer_is_waited_for_longer_with_each_round_until_a_connection_has_l
     assert failover.next().patience == 1
 
 
-def test_the_wait_doubles_up_to_its_cap() -> None:
+def test_delay_doubles_up_to_its_cap() -> None:
     failover = Failover([A], almost_one)
 
     waits = failed_round(failover, 40)
@@ -80,9 +82,7 @@ def test_short_lease_caps_the_reconnect_delay() -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(1, 60))
-def test_no_wait_exceeds_its_cap_and_all_addresses_take_turns(
-    seed: int, count: int, failures: int
-) -> None:
+def test_delays_are_capped_and_addresses_take_turns(seed: int, count: int, failures: int) -> None:
     addresses = [Address(f"h{n}", 1) for n in range(count)]
     failover = Failover(addresses, Random(seed).random)
 
@@ -105,7 +105,7 @@ def test_clients_start_at_different_addresses() -> None:
     assert all(70 <= firsts.count(address) <= 130 for address in (A, B, C))
 
 
-def test_after_a_connection_that_lived_the_next_try_is_made_at_once_and_elsewhere() -> None:
+def test_reconnect_after_a_lasting_connection_is_immediate() -> None:
     failover = Failover([A, B], almost_one)
     failed_round(failover, 5)
     attempt = failover.next()
@@ -117,7 +117,7 @@ def test_after_a_connection_that_lived_the_next_try_is_made_at_once_and_elsewher
     assert not failover.has_tried_all
 
 
-def test_a_connection_that_is_lost_as_soon_as_it_stands_counts_as_a_failure() -> None:
+def test_short_lived_connection_counts_as_a_failure() -> None:
     failover = Failover([A], almost_one)
 
     for _ in range(3):
@@ -126,7 +126,7 @@ def test_a_connection_that_is_lost_as_soon_as_it_stands_counts_as_a_failure() ->
     assert failover.next().wait_ms == 199
 
 
-def test_it_remembers_why_each_address_failed() -> None:
+def test_failure_reason_is_recorded_per_address() -> None:
     failover = Failover([A], almost_one)
 
     failover.failed(A, "connection refused")
@@ -134,7 +134,7 @@ def test_it_remembers_why_each_address_failed() -> None:
     assert failover.whys == {A: "connection refused"}
 
 
-def test_a_move_by_choice_makes_that_address_the_current_one() -> None:
+def test_moved_sets_the_current_address() -> None:
     failover = Failover([A, B, C], almost_one)
     other = next(address for address in (A, B, C) if address != failover.next().address)
 
@@ -158,17 +158,17 @@ def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
     assert {next(addresses) for _ in range(3)} == {A, B, C}
 
 
-def test_learning_changes_nothing_about_where_the_client_is() -> None:
+def test_discovery_keeps_the_current_address() -> None:
     random = Random(3)
     failover = Failover([A, B], random.random)
-    here = failover.next().address
+    current = failover.next().address
 
     failover.learn([Address(f"h{n}", 1) for n in range(20)])
 
-    assert failover.next().address == here
+    assert failover.next().address == current
 
 
-def test_clients_with_the_same_seed_address_fail_over_to_different_nodes() -> None:
+def test_clients_of_one_address_fail_over_to_different_nodes() -> None:
     random = Random(7)
     nexts = []
     for _ in range(300):
@@ -181,17 +181,17 @@ def test_clients_with_the_same_seed_address_fail_over_to_different_nodes() -> No
 
 
 @given(st.integers(0, 2**32), st.lists(st.sets(st.integers(0, 99), max_size=30), max_size=20))
-def test_however_much_is_learned_the_list_is_bounded_and_the_newest_members_are_in_it(
+def test_address_list_is_bounded_and_keeps_the_newest_members(
     seed: int, received: list[set[int]]
 ) -> None:
     failover = Failover([A, B], Random(seed).random)
 
     for numbers in received:
-        here = failover.next().address
+        current = failover.next().address
         members = [Address(f"h{n}", 1) for n in numbers]
         failover.learn(members)
-        assert failover.next().address == here
-        assert {A, B, here, *members} <= set(failover.others)
+        assert failover.next().address == current
+        assert {A, B, current, *members} <= set(failover.others)
         assert len(failover.others) == len(set(failover.others)) <= ADDRESSES_MAX
 
 
@@ -204,7 +204,7 @@ def test_unreachable_error_states_each_cause_once() -> None:
     )
 
 
-def test_slow_handshake_earns_the_longest_timeout_until_a_connection_lasts() -> None:
+def test_slow_handshake_selects_the_longest_timeout() -> None:
     failover = Failover([Address(host, 1) for host in "abc"], lambda: 0.0)
 
     failover.failed(failover.next().address, "no handshake response", is_busy=True)

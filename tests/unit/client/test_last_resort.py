@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -11,13 +10,14 @@ import httpx
 import pytest
 
 import waypost
-from tests.unit.server.api.rest.world import until
+from tests.support.waiting import poll_until, wait_until
 from tests.unit.server.transport.test_host_names import NameServer
 from waypost import testing
 from waypost._client import last_resort
 from waypost._client.registry import core_of
 from waypost._server.registry.sessions import expired_instances
 from waypost.errors import NoInstance, UnknownService
+from waypost.testing import _controller
 from waypost.testing._registry import AsyncTemporaryRegistry
 
 EXPIRED_S = 60
@@ -25,12 +25,15 @@ DELETE_CAS = {"Service": {"Verb": "delete-cas", "Node": "127.0.0.1", "Service": 
 
 
 @dataclass
-class World:
+class ExpiryHarness:
+    """A registry with a manual clock, and a consumer of the instance "o-1" of "orders"."""
+
     registry: AsyncTemporaryRegistry
     operator: waypost.Registry
     consumer: waypost.Registry
     orders: waypost.Service
     listener: socket.socket
+    monkeypatch: pytest.MonkeyPatch
 
     @property
     def port(self) -> int:
@@ -44,13 +47,18 @@ class World:
     def lose_watch(self) -> None:
         """Make the consumer miss all changes, as if it were disconnected."""
         core_of(self.consumer).views.by_id.clear()
+        # The clock would wait in vain for the consumer's acknowledgments.
+        self.monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 0.2)
 
     async def reload(self) -> None:
         """Restart the consumer's watch with a snapshot."""
         live_view = core_of(self.consumer).views.follow("orders")
         live_view.watch_id = live_view.view.revision = 0
         live_view.begin()
-        await until(lambda: not self.orders.records and not live_view.last_resort.is_checking)
+        await wait_until(
+            lambda: not self.orders.records and not live_view.last_resort.is_checking,
+            "the snapshot is applied",
+        )
 
 
 @pytest.fixture
@@ -60,94 +68,106 @@ def listener() -> Iterator[socket.socket]:
 
 
 @pytest.fixture
-async def world(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def harness(
+    listener: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ExpiryHarness]:
     monkeypatch.setattr(expired_instances, "EXPIRED_MS", EXPIRED_S * 1000)
     monkeypatch.setattr(last_resort, "POLL_S", 0.02)
     monkeypatch.setattr(last_resort, "PROBE_S", 0.02)
-    monkeypatch.setattr("waypost.testing._controller.RESPONSE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 30)  # Allow for a busy machine.
     async with (
         testing.registry() as registry,
         waypost.connect(registry.address, cache_dir=None) as provider,
         waypost.connect(registry.address, cache_dir=None) as operator,
         waypost.connect(registry.address, cache_dir=None) as consumer,
     ):
-        world = World(registry, operator, consumer, consumer.service("orders"), listener)
-        await provider.register("orders", host="127.0.0.1", port=world.port, id="o-1")
-        await provider.register("admin", host="127.0.0.1", port=world.port, id="a-1")
-        await until(lambda: bool(world.orders.records))
-        yield world
+        harness = ExpiryHarness(
+            registry, operator, consumer, consumer.service("orders"), listener, monkeypatch
+        )
+        await provider.register("orders", host="127.0.0.1", port=harness.port, id="o-1")
+        await provider.register("admin", host="127.0.0.1", port=harness.port, id="a-1")
+        await wait_until(lambda: harness.orders.records, "the consumer has the instance")
+        yield harness
 
 
-async def test_no_pick_fails_when_the_last_instance_expires(world: World) -> None:
+async def test_no_pick_fails_when_the_last_instance_expires(harness: ExpiryHarness) -> None:
     sizes: set[int] = set()
-    live_view = core_of(world.consumer).views.follow("orders")
-    live_view.refreshes.append(lambda: sizes.add(len(world.orders.instances)))
-    await world.expire()
+    live_view = core_of(harness.consumer).views.follow("orders")
+    live_view.refreshes.append(lambda: sizes.add(len(harness.orders.instances)))
+    await harness.expire()
     assert sizes == {1}
 
-    await world.registry.clock.advance(EXPIRED_S - 20)
-    assert (world.orders.records, world.orders.pick().id) == ((), "o-1")
+    await harness.registry.clock.advance(EXPIRED_S - 20)
+    assert (harness.orders.records, harness.orders.pick().id) == ((), "o-1")
 
-    await world.registry.clock.advance(20)
-    await until(lambda: not world.orders.instances)
-
-
-async def test_expired_instance_is_used_only_while_none_is_registered(world: World) -> None:
-    await world.operator.register("orders", host="127.0.0.1", port=1, id="o-2")
-    await world.registry.silence("o-1")
-    await world.registry.clock.advance(11)
-    assert [each.id for each in world.orders.instances] == ["o-2"]
-
-    await world.operator.deregister("orders", "o-2")
-    await until(lambda: [each.id for each in world.orders.instances] == ["o-1"])
+    await harness.registry.clock.advance(20)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
-async def test_expired_instance_is_dropped_when_it_stops_listening(world: World) -> None:
-    await world.expire()
+async def test_expired_instance_is_used_only_while_none_is_registered(
+    harness: ExpiryHarness,
+) -> None:
+    await harness.operator.register("orders", host="127.0.0.1", port=1, id="o-2")
+    await harness.registry.silence("o-1")
+    await harness.registry.clock.advance(11)
+    assert [each.id for each in harness.orders.instances] == ["o-2"]
 
-    world.listener.close()
+    await harness.operator.deregister("orders", "o-2")
+    await wait_until(
+        lambda: [each.id for each in harness.orders.instances] == ["o-1"],
+        "the expired instance is used",
+    )
 
-    await until(lambda: not world.orders.instances)
+
+async def test_expired_instance_is_dropped_when_it_stops_listening(harness: ExpiryHarness) -> None:
+    await harness.expire()
+
+    harness.listener.close()
+
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
 async def test_slow_name_lookup_does_not_make_an_expired_instance_look_dead(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: ExpiryHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = NameServer()
     monkeypatch.setattr(last_resort, "LOOKUP_WAIT_S", 0.01)
     monkeypatch.setattr(socket, "getaddrinfo", names.getaddrinfo)
     stock, live_view = (
-        world.consumer.service("stock"),
-        core_of(world.consumer).views.follow("stock"),
+        harness.consumer.service("stock"),
+        core_of(harness.consumer).views.follow("stock"),
     )
     try:
-        await world.operator.register("stock", host="slow.invalid", port=world.port, id="s-1")
-        await until(lambda: bool(stock.records))
-        await world.registry.silence("s-1")
-        await world.registry.clock.advance(11)
+        await harness.operator.register("stock", host="slow.invalid", port=harness.port, id="s-1")
+        await wait_until(lambda: stock.records, "the consumer has the instance")
+        await harness.registry.silence("s-1")
+        await harness.registry.clock.advance(11)
 
-        await until(lambda: not stock.records and not live_view.last_resort.is_checking)
+        await wait_until(
+            lambda: not stock.records and not live_view.last_resort.is_checking,
+            "the address is checked",
+        )
         assert stock.pick().id == "s-1"
     finally:
         names.go_on.set()
 
-    world.listener.close()
-    await until(lambda: not stock.instances)
+    harness.listener.close()
+    await wait_until(lambda: not stock.instances, "the instance is dropped")
 
 
-async def test_expired_instance_is_skipped_after_its_calls_fail(world: World) -> None:
-    await world.expire()
+async def test_expired_instance_is_skipped_after_its_calls_fail(harness: ExpiryHarness) -> None:
+    await harness.expire()
 
     for _ in range(2):
         with suppress(TimeoutError):
-            async with world.orders.call():
+            async with harness.orders.call():
                 raise TimeoutError
         await asyncio.sleep(0.01)  # Failures that overlap count as one.
 
-    await until(lambda: not world.orders.instances)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
-def test_plain_classes_call_an_expired_provider_until_its_url_is_deregistered(
+def test_simple_api_uses_an_expired_url_until_it_is_deregistered(
     listener: socket.socket,
 ) -> None:
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -164,33 +184,30 @@ def test_plain_classes_call_an_expired_provider_until_its_url_is_deregistered(
 
         consumer.deregister("orders", url)
 
-        deadline = time.monotonic() + 10
-        while consumer.get_service("orders") is not None:
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        poll_until(lambda: consumer.get_service("orders") is None, "the provider is dropped")
 
 
-async def withdraw(world: World, how: str) -> None:
+async def withdraw(harness: ExpiryHarness, how: str) -> None:
     with suppress(UnknownService):
         if how == "drain":
-            await world.operator.drain("orders", "o-1", deadline=0.01)
+            await harness.operator.drain("orders", "o-1", deadline=0.01)
         elif how == "deregister":
-            await world.operator.deregister("orders", "o-1")
+            await harness.operator.deregister("orders", "o-1")
         else:
-            await world.operator.register("stock", host="127.0.0.1", port=world.port, id="s-1")
-            await world.operator.deregister("stock", "s-1")
+            await harness.operator.register("stock", host="127.0.0.1", port=harness.port, id="s-1")
+            await harness.operator.deregister("stock", "s-1")
 
 
 @pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
 async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
-    world: World, how: str
+    harness: ExpiryHarness, how: str
 ) -> None:
-    await world.expire()
-    assert world.orders.pick().id == "o-1"
+    await harness.expire()
+    assert harness.orders.pick().id == "o-1"
 
-    await withdraw(world, how)
+    await withdraw(harness, how)
 
-    await until(lambda: not world.orders.instances)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
 @pytest.mark.parametrize(
@@ -208,27 +225,29 @@ async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
     ],
 )
 async def test_consul_api_withdraws_an_expired_instance(
-    world: World, path: str, body: object
+    harness: ExpiryHarness, path: str, body: object
 ) -> None:
-    await world.expire()
-    assert world.orders.pick().id == "o-1"
+    await harness.expire()
+    assert harness.orders.pick().id == "o-1"
 
     async with httpx.AsyncClient(verify=False) as http:
-        await http.put(f"http://{await world.registry.open_http()}/v1/{path}", json=body)
+        await http.put(f"http://{await harness.registry.open_http()}/v1/{path}", json=body)
 
-    await until(lambda: not world.orders.instances)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
-async def test_consul_transaction_with_a_failed_guard_withdraws_nothing(world: World) -> None:
-    await world.expire()
+async def test_consul_transaction_with_a_failed_guard_withdraws_nothing(
+    harness: ExpiryHarness,
+) -> None:
+    await harness.expire()
 
     async with httpx.AsyncClient(verify=False) as http:
         guard = {"KV": {"Verb": "check-index", "Key": "missing", "Index": 1}}
         await http.put(
-            f"http://{await world.registry.open_http()}/v1/txn", json=[guard, DELETE_CAS]
+            f"http://{await harness.registry.open_http()}/v1/txn", json=[guard, DELETE_CAS]
         )
 
-    assert await core_of(world.operator).expired("orders")
+    assert await core_of(harness.operator).expired("orders")
 
 
 @pytest.mark.parametrize(
@@ -240,77 +259,79 @@ async def test_consul_transaction_with_a_failed_guard_withdraws_nothing(world: W
     ],
 )
 async def test_other_ways_to_drain_withdraw_an_expired_instance(
-    world: World, method: str, path: str, body: object
+    harness: ExpiryHarness, method: str, path: str, body: object
 ) -> None:
-    await world.expire()
-    assert world.orders.pick().id == "o-1"
+    await harness.expire()
+    assert harness.orders.pick().id == "o-1"
 
     async with httpx.AsyncClient(verify=False) as http:
-        url = f"http://{await world.registry.open_http()}/{path}"
+        url = f"http://{await harness.registry.open_http()}/{path}"
         assert (await http.request(method, url, json=body)).status_code == 404
 
-    await until(lambda: not world.orders.instances)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
 @pytest.mark.parametrize("change", [{"enabled": "false"}, {"weight": "0"}])
 async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(
-    world: World, change: dict[str, str]
+    harness: ExpiryHarness, change: dict[str, str]
 ) -> None:
-    host = {"serviceName": "stock", "ip": "127.0.0.1", "port": str(world.port)}
-    stock = world.consumer.service("stock")
+    host = {"serviceName": "stock", "ip": "127.0.0.1", "port": str(harness.port)}
+    stock = harness.consumer.service("stock")
     async with httpx.AsyncClient(verify=False) as http:
-        url = f"http://{await world.registry.open_http()}/nacos/v1/ns/instance"
+        url = f"http://{await harness.registry.open_http()}/nacos/v1/ns/instance"
         (await http.post(url, params=host)).raise_for_status()
-        await until(lambda: bool(stock.records))
-        await world.registry.clock.advance(31)
-        await until(lambda: not stock.records)
+        await wait_until(lambda: stock.records, "the consumer has the instance")
+        await harness.registry.clock.advance(31)
+        await wait_until(lambda: not stock.records, "the instance has expired")
         assert stock.instances
 
         await http.put(url, params=host | change)
 
-    await until(lambda: not stock.instances)
+    await wait_until(lambda: not stock.instances, "the instance is dropped")
 
 
-async def test_consul_api_does_not_remove_an_id_that_moved_to_another_node(world: World) -> None:
-    await world.expire()
-    await world.operator.register("orders", host="127.0.0.2", port=world.port, id="o-1")
+async def test_consul_api_does_not_remove_an_id_that_moved_to_another_node(
+    harness: ExpiryHarness,
+) -> None:
+    await harness.expire()
+    await harness.operator.register("orders", host="127.0.0.2", port=harness.port, id="o-1")
 
     async with httpx.AsyncClient(verify=False) as http:
-        url = f"http://{await world.registry.open_http()}/v1/catalog/deregister"
+        url = f"http://{await harness.registry.open_http()}/v1/catalog/deregister"
         await http.put(url, json={"Node": "127.0.0.1", "ServiceID": "o-1"})
 
-    assert len(await world.registry.instances("orders", "any")) == 1
+    assert len(await harness.registry.instances("orders", "any")) == 1
 
 
 @pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
 async def test_instance_that_was_withdrawn_during_a_disconnect_is_not_used(
-    world: World, how: str
+    harness: ExpiryHarness, how: str
 ) -> None:
-    world.lose_watch()
-    await world.registry.silence("o-1")
-    await withdraw(world, how)
-    await world.registry.clock.advance(11)
+    harness.lose_watch()
+    await harness.registry.silence("o-1")
+    await withdraw(harness, how)
+    await harness.registry.clock.advance(11)
 
-    await world.reload()
+    await harness.reload()
 
-    await until(lambda: not world.orders.instances)
+    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
     with pytest.raises(NoInstance):
-        world.orders.pick()
+        harness.orders.pick()
 
 
-async def test_instance_that_expired_during_a_disconnect_is_used(world: World) -> None:
-    world.lose_watch()
-    await world.expire()
+async def test_instance_that_expired_during_a_disconnect_is_used(harness: ExpiryHarness) -> None:
+    harness.lose_watch()
+    await harness.expire()
 
-    await world.reload()
+    await harness.reload()
 
-    assert world.orders.pick().id == "o-1"
+    assert harness.orders.pick().id == "o-1"
 
 
-async def test_expired_instance_stays_in_use_without_the_registry(world: World) -> None:
-    await world.expire()
+async def test_expired_instance_stays_in_use_without_the_registry(harness: ExpiryHarness) -> None:
+    await harness.expire()
 
-    await world.registry.stop()
-    await until(lambda: world.orders.source == "cache")
+    await harness.registry.stop()
+    await wait_until(lambda: harness.orders.source == "cache", "the consumer is disconnected")
 
-    assert world.orders.pick().id == "o-1"
+    assert harness.orders.pick().id == "o-1"

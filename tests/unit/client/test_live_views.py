@@ -2,41 +2,25 @@
 
 import asyncio
 import gc
-import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
+from tests.support.virtual_time import now_s, on_virtual_time, stall
+from tests.support.waiting import wait_until
 from tests.unit.client.records import change, record
 from tests.unit.client.scripted import (
     Peer,
-    ScriptedNode,
     attaches,
-    connect_here,
+    client_and_node,
     registers_all,
-    scripted,
 )
 from waypost._client import live_views
 from waypost._client.consumer_name import own_name
-from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost.errors import Invalid, NoInstance
 from waypost.model import Change
 
-
-@asynccontextmanager
-async def scenario() -> AsyncIterator[tuple[Registry, ScriptedNode]]:
-    async with (
-        scripted() as node,
-        connect_here(str(node.address), cache_dir=None) as registry,
-    ):
-        yield registry, node
-
-
-async def begun(node: ScriptedNode) -> tuple[int, wire.Watch]:
-    watch_id, body = await node.expect(wire.WATCH)
-    return watch_id, wire.decode_watch(body)
+pytestmark = on_virtual_time
 
 
 def kind_and_id(changes: Change) -> tuple[str, str]:
@@ -44,9 +28,9 @@ def kind_and_id(changes: Change) -> tuple[str, str]:
 
 
 async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, request = await begun(node)
+        watch_id, request = await node.expect_watch()
         assert request == wire.Watch("orders", 0, weights=True, consumer=own_name(), rule=True)
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
@@ -58,10 +42,10 @@ async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
         assert [kind_and_id(await anext(watch))[1] for _ in range(3)] == ["o5", "o6", "o7"]
 
 
-async def test_a_pick_no_longer_chooses_what_has_been_confirmed_as_gone() -> None:
-    async with scenario() as (registry, node):
+async def test_drained_instance_is_not_picked_after_confirmation() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await node.expect(wire.SEEN)
         assert orders.pick().id == "o1"
@@ -74,15 +58,15 @@ async def test_a_pick_no_longer_chooses_what_has_been_confirmed_as_gone() -> Non
             orders.pick()
 
 
-async def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
-    async with scenario() as (registry, node):
+async def test_watch_resumes_at_its_revision_after_a_reconnect() -> None:
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         assert kind_and_id(await anext(watch)) == ("up", "o1")
         node.peer.close()
 
-        watch_id, request = await begun(node)
+        watch_id, request = await node.expect_watch()
         assert request.since == 4
         node.peer.send(
             wire.CHANGES, watch_id, wire.Changes(6, [change(6, "up", record("o2", revision=6))])
@@ -92,78 +76,76 @@ async def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
         assert watch.revision == 6
 
 
-async def test_a_bookmark_moves_the_place_where_a_watch_goes_on() -> None:
-    async with scenario() as (registry, node):
+async def test_bookmark_advances_the_resume_revision() -> None:
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         node.peer.send(wire.BOOKMARK, watch_id, 90)
         await node.expect(wire.SEEN)
         node.peer.close()
 
-        assert (await begun(node))[1].since == 90
+        assert (await node.expect_watch())[1].since == 90
         assert watch.revision == 90
 
 
-async def test_a_resync_after_compaction_is_told_as_its_difference() -> None:
-    async with scenario() as (registry, node):
+async def test_snapshot_after_compaction_is_reported_as_a_difference() -> None:
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1"), record("o2")]))
         assert [kind_and_id(await anext(watch)) for _ in range(2)] == [("up", "o1"), ("up", "o2")]
         node.peer.close()
 
-        watch_id, _ = await begun(node)
-        now = [record("o2"), record("o3", revision=900)]
-        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1000, now))
+        watch_id, _ = await node.expect_watch()
+        records = [record("o2"), record("o3", revision=900)]
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1000, records))
 
         changes = [await anext(watch) for _ in range(2)]
         assert [kind_and_id(one) for one in changes] == [("up", "o3"), ("down", "o1")]
         assert changes[1].at_ms == 0
 
 
-async def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_age_grows() -> None:
-    async with scenario() as (registry, node):
+async def test_disconnected_view_is_served_from_cache_and_ages() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await orders.ready()
         assert orders.source == "follower"
 
         node.responders.pop(wire.HELLO)
         node.peer.close()
-        while orders.source == "follower":
-            await asyncio.sleep(0)
+        await wait_until(lambda: orders.source != "follower", "the client is disconnected")
         age, as_of = orders.age, orders.as_of
-        await asyncio.sleep(0.02)
+        await wait_until(lambda: orders.age >= age + 0.01, "the age has grown")
 
         assert orders.source == "cache"
-        assert orders.age >= age + 0.01
         assert orders.as_of == as_of
         assert orders.pick().id == "o1"
         result = await registry.resolve("orders")
         assert (result.source, result.revision, len(result.instances)) == ("cache", 4, 1)
 
 
-async def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
+async def test_instances_are_retained_briefly_after_data_loss(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.1)
 
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(50, [record("o1"), record("o2")]))
         assert {kind_and_id(await anext(watch)) for _ in range(2)} == {("up", "o1"), ("up", "o2")}
 
         node.cluster = "c2"
         node.peer.close()
-        watch_id, request = await begun(node)
+        watch_id, request = await node.expect_watch()
         assert request.since == 0
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
-        back = change(2, "up", record("o2", revision=2))
-        node.peer.send(wire.CHANGES, watch_id, wire.Changes(2, [back]))
+        returned = change(2, "up", record("o2", revision=2))
+        node.peer.send(wire.CHANGES, watch_id, wire.Changes(2, [returned]))
         await node.expect(wire.SEEN)
         assert {instance.id for instance in orders.instances} == {"o1", "o2"}
 
@@ -171,21 +153,23 @@ async def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
         assert {instance.id for instance in orders.instances} == {"o2"}
 
 
-async def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
+async def test_slow_reader_gets_only_the_latest_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "PENDING_MAX", 10)
 
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1"), record("o2")]))
         assert kind_and_id(await anext(watch)) == ("up", "o1")
 
         for revision in range(2, 30):
-            again = record("o1", port=revision, revision=revision)
+            updated = record("o1", port=revision, revision=revision)
             node.peer.send(
-                wire.CHANGES, watch_id, wire.Changes(revision, [change(revision, "changed", again)])
+                wire.CHANGES,
+                watch_id,
+                wire.Changes(revision, [change(revision, "changed", updated)]),
             )
         node.peer.send(wire.CHANGES, watch_id, wire.Changes(30, [change(30, "down", record("o2"))]))
         while (await node.expect(wire.SEEN))[1] != wire.encode(30):
@@ -200,26 +184,26 @@ async def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
         assert changes[1].record.instance.port == 29
 
 
-async def test_a_watch_that_cannot_be_had_now_is_asked_for_again(
+async def test_watch_is_retried_after_a_temporary_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "REWATCH_S", 0.01)
 
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.fault(watch_id, "overloaded", "too many watches")
 
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1")]))
 
         assert kind_and_id(await anext(watch)) == ("up", "o1")
 
 
-async def test_a_watch_that_will_never_be_had_raises_why() -> None:
-    async with scenario() as (registry, node):
+async def test_permanent_watch_error_is_raised() -> None:
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.fault(watch_id, "invalid", "not a service", field="service")
 
         with pytest.raises(Invalid, match="not a service"):
@@ -228,10 +212,10 @@ async def test_a_watch_that_will_never_be_had_raises_why() -> None:
             await registry.service("orders").ready()
 
 
-async def test_a_watch_that_is_forgotten_is_ended_at_the_next_change() -> None:
-    async with scenario() as (registry, node):
+async def test_garbage_collected_watch_ends_at_the_next_event() -> None:
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         await watch.ready()
         del watch
@@ -243,13 +227,13 @@ async def test_a_watch_that_is_forgotten_is_ended_at_the_next_change() -> None:
 
 
 async def test_closing_the_client_ends_an_iteration() -> None:
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
 
         async def read() -> list[Change]:
             return [one async for one in registry.watch("orders")]
 
         reading = asyncio.create_task(read())
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1")]))
         await node.expect(wire.SEEN)
 
@@ -258,10 +242,10 @@ async def test_closing_the_client_ends_an_iteration() -> None:
         assert [kind_and_id(one) for one in await reading] == [("up", "o1")]
 
 
-async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_outcome() -> None:
-    async with scenario() as (registry, node):
+async def test_write_returns_only_after_the_view_shows_it() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         await orders.ready()
 
@@ -279,70 +263,71 @@ async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_out
 
 
 async def test_every_view_is_updated_before_a_change_is_delivered() -> None:
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         await watch.ready()
 
         up = change(2, "up", record("o1", revision=2))
         body = wire.encode(wire.Changes(2, [up]))
-        registry._views._take(wire.CHANGES, watch_id, body)  # within this very turn
+        registry._views._take(wire.CHANGES, watch_id, body)  # Do not yield to the event loop.
         changes = await anext(watch)
 
         assert changes == up
         assert [instance.id for instance in orders.instances] == ["o1"]
 
 
-async def test_a_view_that_is_slow_to_refresh_is_refreshed_seldom_and_confirmed_when_it_was() -> (
-    None
-):
-    async with scenario() as (registry, node):
+async def test_slow_refreshes_are_throttled() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         await orders.ready()
         refreshed = []
 
-        def slowly() -> None:
+        def refresh_slowly() -> None:
             refreshed.append(orders.revision)
-            time.sleep(0.002)
+            stall(0.002)
 
-        registry._views.follow("orders").refreshes.append(slowly)
-        began = time.monotonic()
+        registry._views.follow("orders").refreshes.append(refresh_slowly)
+        began = now_s()
         for revision in range(2, 202):
-            again = record("o1", port=revision, revision=revision)
+            updated = record("o1", port=revision, revision=revision)
             node.peer.send(
-                wire.CHANGES, watch_id, wire.Changes(revision, [change(revision, "changed", again)])
+                wire.CHANGES,
+                watch_id,
+                wire.Changes(revision, [change(revision, "changed", updated)]),
             )
             connection = registry._channel.connection
             assert connection is not None
             await connection.fence()
-        took = time.monotonic() - began
+            await asyncio.sleep(0.001)
+        took = now_s() - began
         while (await node.expect(wire.SEEN))[1] != wire.encode(201):
             pass
 
-        assert len(refreshed) <= took / 0.02 + 2
+        assert 2 < len(refreshed) <= took / 0.02 + 2
         assert refreshed[-1] == 201
         assert orders.pick().port == 201
 
 
-async def test_a_view_is_not_ready_before_it_can_be_picked_from() -> None:
-    async with scenario() as (registry, node):
+async def test_call_waits_until_the_pool_is_refreshed() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         body = wire.encode(wire.Snapshot(1, [record("o1")]))
-        registry._views._take(wire.SNAPSHOT, watch_id, body)  # within this very turn
+        registry._views._take(wire.SNAPSHOT, watch_id, body)  # Do not yield to the event loop.
 
         async with orders.call() as instance:
             assert instance.id == "o1"
 
 
-async def test_a_snapshot_in_parts_is_taken_when_it_is_whole() -> None:
-    async with scenario() as (registry, node):
+async def test_chunked_snapshot_is_applied_when_complete() -> None:
+    async with client_and_node() as (registry, node):
         orders = registry.service("orders", "round_robin")
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1"), record("o2")]))
         await node.expect(wire.SEEN)
 
@@ -350,7 +335,9 @@ async def test_a_snapshot_in_parts_is_taken_when_it_is_whole() -> None:
         assert connection is not None
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(9, [record("o2")], True))
         await connection.fence()
-        assert {orders.pick().id for _ in range(4)} == {"o1", "o2"}, "a part says nothing"
+        assert {orders.pick().id for _ in range(4)} == {"o1", "o2"}, (
+            "a partial snapshot must have no effect"
+        )
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(9, [record("o3")]))
         assert await node.expect(wire.SEEN) == (watch_id, wire.encode(9))

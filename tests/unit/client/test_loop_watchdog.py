@@ -1,67 +1,48 @@
 """Tests for detecting that the application's event loop is blocked."""
 
 import asyncio
+import threading
+from contextlib import closing
 
 import pytest
 
-from waypost._client import loop_watchdog
-from waypost._client.loop_watchdog import LoopWatchdog
+from tests.support.virtual_time import on_virtual_time
+from waypost._client.loop_watchdog import MISSED_PINGS_MAX, PING_INTERVAL_S, LoopWatchdog
 
-PING_INTERVAL_S = 0.001
-
-
-@pytest.fixture(autouse=True)
-def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop_watchdog, "PING_INTERVAL_S", PING_INTERVAL_S)
+pytestmark = [on_virtual_time, pytest.mark.timeout(600)]  # The timeout counts virtual time too.
 
 
-async def _turned() -> None:
-    await asyncio.sleep(0)
+async def test_blocked_loop_is_reported_until_it_runs_again() -> None:
+    changes = asyncio.Queue[bool]()
+    with closing(asyncio.new_event_loop()) as watched:
+        watchdog = LoopWatchdog(watched, on_change=changes.put_nowait, on_closed=lambda: None)
+        assert await changes.get() is True
+
+        watched.call_soon(watched.stop)
+        (thread := threading.Thread(target=watched.run_forever)).start()
+        thread.join()
+
+        assert await changes.get() is False
+        assert await changes.get() is True, "the pings must continue after a recovery"
+        watchdog.stop()
 
 
-def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None:
-    program = asyncio.new_event_loop()
+async def test_running_loop_is_never_reported() -> None:
+    changes: list[bool] = []
+    loop = asyncio.get_running_loop()
+    watchdog = LoopWatchdog(loop, on_change=changes.append, on_closed=lambda: None)
 
-    async def watch() -> None:
-        received: asyncio.Queue[bool] = asyncio.Queue()
-        standstill = LoopWatchdog(
-            program,
-            on_change=received.put_nowait,
-            on_closed=lambda: None,
-        )
-        assert await received.get() is True
+    await asyncio.sleep(3 * MISSED_PINGS_MAX * PING_INTERVAL_S)
 
-        await asyncio.to_thread(program.run_until_complete, _turned())
-        assert await received.get() is False
-        assert await received.get() is True, "and it is asked on"
-        standstill.stop()
-
-    asyncio.run(watch())
-    program.close()
+    watchdog.stop()
+    assert changes == []
 
 
-async def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
-    received: list[bool] = []
-    standstill = LoopWatchdog(
-        asyncio.get_running_loop(),
-        on_change=received.append,
-        on_closed=lambda: None,
-    )
-    for _ in range(200):
-        await asyncio.sleep(PING_INTERVAL_S)
-    standstill.stop()
-    assert received == []
+async def test_closed_loop_is_reported_once() -> None:
+    watched, reports = asyncio.new_event_loop(), list[None]()
+    LoopWatchdog(watched, on_change=lambda _: None, on_closed=lambda: reports.append(None))
 
-
-async def test_a_loop_that_was_closed_is_told_once() -> None:
-    program = asyncio.new_event_loop()
-    closed: asyncio.Queue[str] = asyncio.Queue()
-    LoopWatchdog(
-        program,
-        on_change=lambda _: None,
-        on_closed=lambda: closed.put_nowait("closed"),
-    )
-    program.close()
-    assert await closed.get() == "closed"
+    watched.close()
     await asyncio.sleep(10 * PING_INTERVAL_S)
-    assert closed.empty()
+
+    assert len(reports) == 1

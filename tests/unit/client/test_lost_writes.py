@@ -1,12 +1,15 @@
-"""A running client follows a registry that was put back to an old copy of its data directory."""
+"""A running client follows a registry that was restored from an old copy of its data directory."""
 
 import shutil
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
+import waypost
+from tests.support.tcp import relay_to
+from tests.support.waiting import wait_until
 from tests.unit.server.api.mounted import mounted
-from tests.unit.server.registry.sites.world import World, ids, until
 from waypost._client import live_views
 from waypost._server.cluster.startup import NodeConfig
 
@@ -20,44 +23,50 @@ async def test_client_follows_a_registry_that_reuses_revisions(
     async with mounted(original) as node:
         await node.register("orders", "old")
     shutil.copytree(tmp_path / "original", tmp_path / "copy")
-    async with World() as world:
-        way = await world.relay()
+    async with relay_to() as relay, AsyncExitStack() as stack:
         async with mounted(original) as node:
             for number in range(10):
                 await node.register("other", str(number))
             await node.register("orders", "lost")
-            way.lead_to(node)
-            client = await world.client(way.address)
+            relay.switch(node.server.native_address)
+            client = await stack.enter_async_context(waypost.connect(relay.address, cache_dir=None))
             await (service := client.service("orders")).ready()
             await client.resolve("other")
-            way.lead_to(None)
-            await until(lambda: service.source, "cache")
+            relay.cut()
+            await wait_until(lambda: service.source == "cache", "the client is disconnected")
 
         async with mounted(copy) as node:
             await node.register("orders", "new")
             for number in range(writes_before_reconnect):
                 await node.register("more", str(number))
-            way.lead_to(node)
+            relay.switch(node.server.native_address)
 
-            await until(lambda: ids(service.records), ["new", "old"])
+            await wait_until(
+                lambda: sorted(i.id for i in service.instances) == ["new", "old"],
+                "the view has the restored state",
+            )
             assert (await client.resolve("other")).records == ()
             await node.registry.deregister("orders", "old")
-            await until(lambda: ids(service.records), ["new"])
+            await wait_until(
+                lambda: sorted(i.id for i in service.instances) == ["new"],
+                "the view follows later changes",
+            )
 
 
 async def test_watch_resumes_from_the_history_after_an_ordinary_restart(tmp_path: Path) -> None:
     config = NodeConfig(data_dir=str(tmp_path))
-    async with World() as world:
-        way = await world.relay()
+    async with relay_to() as relay, AsyncExitStack() as stack:
         async with mounted(config) as node:
             await node.register("orders", "one")
-            way.lead_to(node)
-            watch = (await world.client(way.address)).watch("orders")
+            relay.switch(node.server.native_address)
+            watch = (
+                await stack.enter_async_context(waypost.connect(relay.address, cache_dir=None))
+            ).watch("orders")
             await anext(watch)
-            way.lead_to(None)
+            relay.cut()
 
         async with mounted(config) as node:
             await node.registry.deregister("orders", "one")
-            way.lead_to(node)
+            relay.switch(node.server.native_address)
 
             assert (await anext(watch)).at_ms  # A snapshot does not contain the time of a removal.

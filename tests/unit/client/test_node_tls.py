@@ -33,19 +33,19 @@ SECRET = generate_cluster_secret()
 REGISTRY = registry_key(SECRET.encode())
 FINGERPRINT = certificates.fingerprint(REGISTRY)
 KEY = ec.generate_private_key(ec.SECP256R1())
-"""Of the attacker."""
+"""The attacker's key."""
 
 
 class Attacker:
-    """Answers in a node's place, and keeps what it is told."""
+    """A server that impersonates a node, and records the bytes that it receives."""
 
     def __init__(self, responses: bytes) -> None:
         self.received = bytearray()
         self.port = 0
         self._responses = responses
 
-    async def talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Listen to one client, and answer once if there is anything to say."""
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Read from one client, and send the scripted response if there is one."""
         with contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
                 self.received += data
@@ -54,8 +54,8 @@ class Attacker:
                     break
         writer.close()
 
-    async def receives_nothing(self, why: str) -> None:
-        """Let a client come, which is to find out."""
+    async def expect_rejection(self, why: str) -> None:
+        """Connect a client, which must reject this server for the given reason."""
         with pytest.raises(Unavailable, match=why):
             await connect(self.port)
 
@@ -74,16 +74,16 @@ async def attacking(
     tls: ssl.SSLContext | None, *, responses: bytes = b""
 ) -> AsyncIterator[Attacker]:
     attacker = Attacker(responses)
-    server = await asyncio.start_server(attacker.talk, "127.0.0.1", 0, ssl=tls)
+    server = await asyncio.start_server(attacker.serve, "127.0.0.1", 0, ssl=tls)
     attacker.port = server.sockets[0].getsockname()[1]
     async with server:
         yield attacker
 
 
-def shows(
+def server_context(
     directory: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey = KEY
 ) -> ssl.SSLContext:
-    """What a server shows that has this certificate and this key."""
+    """Return the TLS context of a server with this certificate and key."""
     file = directory / "shown.pem"
     private = key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     file.write_bytes(private + certificate.public_bytes(Encoding.PEM))
@@ -92,7 +92,7 @@ def shows(
     return context
 
 
-def of_another_registry() -> x509.Certificate:
+def from_another_registry() -> x509.Certificate:
     return node_certificate("a", KEY, ec.generate_private_key(ec.SECP256R1()))
 
 
@@ -111,29 +111,29 @@ def signed_again(key: ec.EllipticCurvePrivateKey, without_oid: str = "") -> x509
     return builder.sign(key, hashes.SHA256())
 
 
-def that_names_the_registry_and_signs_itself() -> x509.Certificate:
-    """As a node's, with the registry's public key, which everybody can see."""
+def self_signed() -> x509.Certificate:
+    """Return a certificate that names the registry's public key but has the wrong signer."""
     return signed_again(KEY)
 
 
-def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
-    """Such as one for HTTPS: it names no registry."""
+def signed_for_another_purpose() -> x509.Certificate:
+    """Return a certificate that the registry signed but that is not a node's, as for HTTPS."""
     return signed_again(REGISTRY, certificates.REGISTRY_OF_NODE)
 
 
 @pytest.mark.parametrize(
     ("certificate", "why"),
     [
-        (of_another_registry, "belongs to the registry"),
-        (that_names_the_registry_and_signs_itself, "not signed by the registry"),
-        (that_the_registry_signed_for_another_purpose, "not a node certificate"),
+        (from_another_registry, "belongs to the registry"),
+        (self_signed, "not signed by the registry"),
+        (signed_for_another_purpose, "not a node certificate"),
     ],
 )
 async def test_forged_node_certificate_is_rejected(
     tmp_path: Path, certificate: Callable[[], x509.Certificate], why: str
 ) -> None:
-    async with attacking(shows(tmp_path, certificate())) as attacker:
-        await attacker.receives_nothing(why)
+    async with attacking(server_context(tmp_path, certificate())) as attacker:
+        await attacker.expect_rejection(why)
         assert not attacker.received
 
 
@@ -142,37 +142,37 @@ async def test_stolen_node_certificate_without_its_key_is_rejected(
 ) -> None:
     node = ec.generate_private_key(ec.SECP256R1())
     stolen = node_certificate("a", node, REGISTRY)
-    # A file of a private key has the public one beside it, and OpenSSL believes what it says.
+    # A private key file also contains the public key, which OpenSSL does not verify.
     mixed = tmp_path / "mixed.pem"
-    mine, its = (
+    attacker_der, node_der = (
         key.private_bytes(Encoding.DER, PrivateFormat.TraditionalOpenSSL, NoEncryption())
         for key in (KEY, node)
     )
-    its_point = its[-65:]
-    assert its_point[0] == 4
-    der = mine[:-65] + its_point
+    node_point = node_der[-65:]
+    assert node_point[0] == 4
+    der = attacker_der[:-65] + node_point
     text = ssl.DER_cert_to_PEM_cert(der).replace("CERTIFICATE", "EC PRIVATE KEY")
     mixed.write_text(text + stolen.public_bytes(Encoding.PEM).decode())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(mixed)
 
     async with attacking(context) as attacker:
-        await attacker.receives_nothing("BAD_SIGNATURE")
+        await attacker.expect_rejection("BAD_SIGNATURE")
         assert not attacker.received
 
 
-async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
+async def test_client_never_falls_back_to_plaintext_or_tls_1_2(tmp_path: Path) -> None:
     async with attacking(None, responses=b"speak plain, please\n") as attacker:
-        await attacker.receives_nothing("TLS handshake failed")
+        await attacker.expect_rejection("TLS handshake failed")
         assert TOKEN.encode() not in attacker.received
-    old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
+    old = server_context(tmp_path, node_certificate("a", KEY, REGISTRY))
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with attacking(old) as attacker:
-        await attacker.receives_nothing("TLS handshake failed")
+        await attacker.expect_rejection("TLS handshake failed")
         assert not attacker.received
 
 
-async def test_relaying_attacker_cannot_read_the_token_or_replay_the_handshake(
+async def test_eavesdropper_cannot_read_the_token_or_replay_tls(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "secret").write_text(SECRET)
@@ -183,34 +183,34 @@ async def test_relaying_attacker_cannot_read_the_token_or_replay_the_handshake(
     await node.start()
     token = operator_token(node.node.operator_keys[0])
 
-    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, port = node.native_address.split(":")
         from_node, to_node = await asyncio.open_connection(host, int(port))
 
-        async def back() -> None:
+        async def copy_responses() -> None:
             while data := await from_node.read(1 << 16):
                 sent.extend(data)
                 writer.write(data)
             writer.close()
 
-        responding = asyncio.create_task(back())
+        responding = asyncio.create_task(copy_responses())
         while data := await reader.read(1 << 16):
             received.extend(data)
             to_node.write(data)
         to_node.close()
         await responding
 
-    async def repeat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def replay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1 << 16)
         writer.write(sent)
         received.extend(await reader.read(1 << 16))
         writer.close()
 
     try:
-        async with await asyncio.start_server(pass_on, "127.0.0.1", 0) as server:
+        async with await asyncio.start_server(forward, "127.0.0.1", 0) as server:
             await connect(server.sockets[0].getsockname()[1], token)
         assert received
-        async with await asyncio.start_server(repeat, "127.0.0.1", 0) as server:
+        async with await asyncio.start_server(replay, "127.0.0.1", 0) as server:
             with pytest.raises(Unavailable):
                 await connect(server.sockets[0].getsockname()[1], token)
         assert token.encode() not in received
@@ -229,9 +229,9 @@ async def test_broken_cryptography_package_is_reported(monkeypatch: pytest.Monke
 async def _tls_pair(
     directory: Path,
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Yield what a client receives, and the writer of the node that it has connected to."""
+    """Yield a client's reader, and the writer of the node that it has connected to."""
     accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
-    tls = shows(directory, node_certificate("a", KEY, REGISTRY))
+    tls = server_context(directory, node_certificate("a", KEY, REGISTRY))
     async with await asyncio.start_server(
         lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0, ssl=tls
     ) as server:

@@ -17,7 +17,7 @@ import pytest
 import waypost
 from tests.support.callers import caller
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost._client import pauses, service
 from waypost._client.registry import core_of
 from waypost._client.thread import client_loop_of
@@ -46,7 +46,7 @@ class Laptop:
         async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
             while data := await source.read(65_536):
                 if task not in self._dead and not self.is_offline:
-                    await asyncio.sleep(self.delay_s)
+                    await asyncio.sleep(self.delay_s)  # This is the link's latency.
                     sink.write(data)
 
         self.connections.append(task := asyncio.current_task())
@@ -66,29 +66,29 @@ class Laptop:
 @asynccontextmanager
 async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
     async with waypost.testing.registry() as registry:
-        made = Laptop(registry.address)
+        machine = Laptop(registry.address)
         for module in (pauses, service):
-            monkeypatch.setattr(module, "time", lambda: time.time() + made.slept_s)
-        made.server = await asyncio.start_server(made.relay, "127.0.0.1", 0)
-        relayed = f"127.0.0.1:{made.server.sockets[0].getsockname()[1]}"
+            monkeypatch.setattr(module, "time", lambda: time.time() + machine.slept_s)
+        machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
+        relayed = f"127.0.0.1:{machine.server.sockets[0].getsockname()[1]}"
         try:
-            async with waypost.connect(relayed, cache_dir=None, timeout=60) as made.client:
-                await made.move(port)
-                await made.client.service("orders").ready()
-                yield made
+            async with waypost.connect(relayed, cache_dir=None, timeout=60) as machine.client:
+                await machine.move(port)
+                await machine.client.service("orders").ready()
+                yield machine
         finally:
-            made.server.close()
-            for task in made.connections:
+            machine.server.close()
+            for task in machine.connections:
                 task.cancel()
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let calls wait for as long as a busy machine needs, and forever for a silent registry."""
     monkeypatch.setattr(pauses, "WAIT_S", 600)
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 @pytest.mark.parametrize("use", ["pick", "records", "instances", "call"])
 async def test_view_is_current_after_sleep(monkeypatch: pytest.MonkeyPatch, use: str) -> None:
     async with laptop(monkeypatch) as machine:
@@ -107,7 +107,7 @@ async def test_view_is_current_after_sleep(monkeypatch: pytest.MonkeyPatch, use:
             assert "port=2" in repr(seen)
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 @pytest.mark.parametrize("name", ["httpx", "httpx async", "requests", "urllib3", "aiohttp"])
 async def test_first_post_after_sleep_goes_to_the_new_instance(
     monkeypatch: pytest.MonkeyPatch, name: str
@@ -144,7 +144,7 @@ async def test_call_that_reaches_no_instance_waits_for_the_refresh(
         assert (await call("POST", "http://orders/")).status == 200
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 async def test_old_view_is_used_if_the_registry_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
     async with laptop(monkeypatch) as machine:
         machine.server.close()
@@ -167,7 +167,7 @@ async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.Mo
         assert not core_of(machine.client).pauses._refresh.done()
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 async def test_surviving_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pauses, "DEAD_AFTER_S", 60)
     async with laptop(monkeypatch) as machine:
@@ -218,13 +218,13 @@ async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
             await orders.ready()
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 async def test_attempt_from_before_the_sleep_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     async with laptop(monkeypatch) as machine:
         core_of(machine.client).channel._connect_timeout_s = 600
         machine.is_offline = True
         machine.connections[0].cancel()
-        await until(lambda: len(machine.connections) == 2)
+        await wait_until(lambda: len(machine.connections) == 2, "the client reconnects")
         machine.drop_connections()
         await machine.move(2)
         machine.is_offline, machine.slept_s = False, 3_600
@@ -234,7 +234,7 @@ async def test_attempt_from_before_the_sleep_is_replaced(monkeypatch: pytest.Mon
         assert orders.pick().port == 2
 
 
-async def test_call_that_reaches_no_instance_asks_the_registry(
+async def test_call_that_reaches_no_instance_refreshes_the_view(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with (
@@ -248,7 +248,7 @@ async def test_call_that_reaches_no_instance_asks_the_registry(
         assert (await call("POST", "http://orders/")).status == 200
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:
         async with laptop(monkeypatch) as machine:
@@ -277,14 +277,16 @@ async def test_connection_to_a_replaced_instance_is_not_reused(
         orders = machine.client.service("orders")
         before = orders.records
         await machine.move(servers.ports[0])
-        await until(lambda: orders.records not in ((), before))
+        await wait_until(
+            lambda: orders.records not in ((), before), "the view has the new incarnation"
+        )
 
         await call("POST", "http://orders/")
 
         assert servers.accepted == 2
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_wait")
 async def test_silent_registry_leaves_time_for_an_aiohttp_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -10,6 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 import waypost
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
 from waypost.errors import (
     Invalid,
@@ -22,13 +25,13 @@ from waypost.errors import (
 
 
 @asynccontextmanager
-async def scenario(address: str, *, timeout: float = 5) -> AsyncIterator[Registry]:
+async def connected(address: str, *, timeout: float = 5) -> AsyncIterator[Registry]:
     async with waypost.connect(address, cache_dir=None, timeout=timeout) as registry:
         yield registry
 
 
-async def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_registration_lasts_for_its_with_block(address: str) -> None:
+    async with connected(address) as registry:
         async with registry.register(
             "r1", port=8080, weight=2, zone="a", tags=["x"], meta={"k": "v"}, ports={"metrics": 9}
         ) as registration:
@@ -47,10 +50,10 @@ async def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: s
         assert await registration.ended() is None
 
 
-async def test_an_awaited_registration_lasts_until_it_is_deregistered_or_the_client_closes(
+async def test_awaited_registration_lasts_until_deregister_or_close(
     address: str,
 ) -> None:
-    async with scenario(address) as registry:
+    async with connected(address) as registry:
         async with waypost.connect(address, cache_dir=None) as other:
             first = await other.register("r2", port=1)
             await other.register("r2", port=2)
@@ -61,8 +64,8 @@ async def test_an_awaited_registration_lasts_until_it_is_deregistered_or_the_cli
         assert (await registry.resolve("r2")).instances == ()
 
 
-async def test_a_permanent_instance_stays_until_somebody_deregisters_it(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_permanent_instance_outlives_its_client(address: str) -> None:
+    async with connected(address) as registry:
         async with waypost.connect(address, cache_dir=None) as other:
             await other.register("r3", port=1, id="fixed", ttl=0)
 
@@ -72,7 +75,7 @@ async def test_a_permanent_instance_stays_until_somebody_deregisters_it(address:
 
 
 async def test_health_and_details_can_be_changed(address: str) -> None:
-    async with scenario(address) as registry, registry.register("r4", port=1) as registration:
+    async with connected(address) as registry, registry.register("r4", port=1) as registration:
         await registration.set_health("critical", "disk is full")
         assert (await registry.resolve("r4")).records == ()
         (record,) = (await registry.resolve("r4", health="any")).records
@@ -85,40 +88,39 @@ async def test_health_and_details_can_be_changed(address: str) -> None:
         assert record.instance.incarnation == registration.instance.incarnation
 
 
-async def test_a_drain_returns_once_every_watcher_has_seen_it(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_drain_returns_after_all_watchers_confirm(address: str) -> None:
+    async with connected(address) as registry:
         orders = registry.service("r5")
         async with (
             registry.register("r5", port=1) as registration,
             waypost.connect(address, cache_dir=None) as other,
         ):
-            elsewhere = other.service("r5")
-            await elsewhere.ready()
+            other_view = other.service("r5")
+            await other_view.ready()
             await orders.ready()
-            assert len(elsewhere.instances) == 1
+            assert len(other_view.instances) == 1
 
             drained = await registration.drain(deadline=20)
 
             assert (drained.watchers, drained.unseen) == (2, 0)
-            assert elsewhere.instances == ()
+            assert other_view.instances == ()
             assert registration.health == "draining"
             (record,) = (await registry.resolve("r5", health="any")).records
             assert record.health == "draining"
 
 
-async def test_draining_what_drains_already_returns_at_once(address: str) -> None:
-    async with scenario(address) as registry, registry.register("r5b", port=1) as registration:
+async def test_repeated_drain_does_not_wait_for_its_deadline(address: str) -> None:
+    async with connected(address) as registry, registry.register("r5b", port=1) as registration:
         view = registry.service("r5b")
         await view.ready()
         await registration.drain(deadline=20)
 
-        async with asyncio.timeout(5):
-            drained = await registration.drain(deadline=20)
+        drained = await registration.drain(deadline=600)
 
         assert (drained.watchers, drained.unseen) == (1, 0)
 
 
-async def test_closing_with_a_drain_drains_first(address: str) -> None:
+async def test_close_with_drain_drains_before_deregistering(address: str) -> None:
     async def kinds(watch: waypost.Watch, count: int) -> None:
         changes = [await anext(watch) for _ in range(count)]
         assert [(c.kind, c.record.health) for c in changes] == [
@@ -126,17 +128,17 @@ async def test_closing_with_a_drain_drains_first(address: str) -> None:
             ("down", "draining"),
         ]
 
-    async with scenario(address) as registry:
+    async with connected(address) as registry:
         watch = registry.watch("r6")
         other = await waypost.connect(address, cache_dir=None).__aenter__()
         await other.register("r6", port=1)
         assert (await anext(watch)).kind == "up"
 
-        await asyncio.gather(other.close(drain=10), *([kinds(watch, 2)]))
+        await asyncio.gather(other.close(drain=10), kinds(watch, 2))
 
 
-async def test_a_view_shows_what_this_client_has_just_done(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_view_reflects_the_clients_own_writes(address: str) -> None:
+    async with connected(address) as registry:
         view = registry.service("r7", policy="round_robin")
         await view.ready()
         for port in range(1, 40):
@@ -147,8 +149,9 @@ async def test_a_view_shows_what_this_client_has_just_done(address: str) -> None
                 assert port not in {instance.port for instance in view.instances}
 
 
-async def test_a_view_filters_picks_and_says_how_fresh_it_is(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_view_applies_filters_and_reports_its_freshness(address: str) -> None:
+    async with connected(address) as registry:
+        began_s = time.time()
         await registry.register("r8", port=1, zone="a", version="1", tags=["gpu"])
         await registry.register("r8", port=2, zone="b", version="2")
         assert registry.service("r8") is registry.service("r8")
@@ -165,12 +168,12 @@ async def test_a_view_filters_picks_and_says_how_fresh_it_is(address: str) -> No
         assert [i.port for i in registry.service("r8", tags=["gpu"]).instances] == [1]
         assert registry.service("r8", meta={"k": "v"}).instances == ()
         assert every.source == "follower"
-        assert 0 <= every.age < 5
+        assert 0 <= every.age <= time.time() - began_s + 1
         assert every.revision > 0
 
 
-async def test_calls_are_counted_and_released_whatever_becomes_of_them(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_call_is_released_after_success_error_or_timeout(address: str) -> None:
+    async with connected(address) as registry:
         await registry.register("r9", port=1)
         view = registry.service("r9")
 
@@ -187,13 +190,13 @@ async def test_calls_are_counted_and_released_whatever_becomes_of_them(address: 
 
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01), view.call():
-                await asyncio.sleep(10)
-        # asyncio.timeout cancels the body; for the instance that is the second failure in a row.
+                await asyncio.Event().wait()
+        # The cancellation is the instance's second consecutive failure.
         assert (endpoint.in_flight, endpoint.is_out) == (0, True)
 
 
-async def test_a_pick_from_nothing_says_why(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_pick_from_an_empty_service_raises_no_instance(address: str) -> None:
+    async with connected(address) as registry:
         view = registry.service("r10")
         await view.ready()
         with pytest.raises(NoInstance, match="r10"):
@@ -203,8 +206,8 @@ async def test_a_pick_from_nothing_says_why(address: str) -> None:
                 pass
 
 
-async def test_a_watch_is_what_is_there_and_then_every_change_once(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_watch_yields_the_snapshot_and_then_each_change(address: str) -> None:
+    async with connected(address) as registry:
         first = await registry.register("r11", port=1)
         received = []
         watch = registry.watch("r11")
@@ -226,8 +229,8 @@ async def test_a_watch_is_what_is_there_and_then_every_change_once(address: str)
         ]
 
 
-async def test_many_watches_of_a_service_share_one_at_the_registry(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_watches_of_one_service_share_a_server_watch(address: str) -> None:
+    async with connected(address) as registry:
         before = (await registry.status()).watchers
         views = [registry.service("r12"), registry.service("r12", policy="random")]
         watches = [registry.watch("r12") for _ in range(5)]
@@ -238,8 +241,8 @@ async def test_many_watches_of_a_service_share_one_at_the_registry(address: str)
         assert (await registry.status()).watchers == before + 1
 
 
-async def test_a_watch_that_nobody_follows_any_more_ends_at_the_registry(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_closed_watch_ends_at_the_server(address: str) -> None:
+    async with connected(address) as registry:
         before = (await registry.status()).watchers
         async with registry.watch("r13") as watch:
             await watch.ready()
@@ -252,8 +255,8 @@ async def test_a_watch_that_nobody_follows_any_more_ends_at_the_registry(address
             await anext(watch)
 
 
-async def test_all_services_can_be_watched_at_once(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_watch_without_a_name_covers_all_services(address: str) -> None:
+    async with connected(address) as registry:
         watch = registry.watch()
         await watch.ready()
         async with registry.register("r14-a", port=1), registry.register("r14-b", port=1):
@@ -264,27 +267,27 @@ async def test_all_services_can_be_watched_at_once(address: str) -> None:
                     break
 
 
-async def test_services_are_listed_in_numbers(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_service_list_has_instance_counts(address: str) -> None:
+    async with connected(address) as registry:
         await registry.register("r15", port=1)
         await registry.register("r15", port=2, health="critical")
 
         listed = await registry.services()
 
-        (mine,) = [s for s in listed.services if s.service == "r15"]
-        assert (mine.instances, mine.pickable) == (2, 1)
+        (summary,) = [s for s in listed.services if s.service == "r15"]
+        assert (summary.instances, summary.pickable) == (2, 1)
         assert listed.source == "leader"
 
 
-async def test_a_linearizable_resolve_and_a_bound_on_staleness_are_passed_on(address: str) -> None:
-    async with scenario(address) as registry, registry.register("r16", port=1):
+async def test_resolve_accepts_consistency_and_max_stale(address: str) -> None:
+    async with connected(address) as registry, registry.register("r16", port=1):
         exact = await registry.resolve("r16", consistency="linearizable")
         bounded = await registry.resolve("r16", max_stale=0)
         assert len(exact.instances) == len(bounded.instances) == 1
 
 
-async def test_an_answer_is_never_older_than_what_this_client_has_seen(address: str) -> None:
-    async with scenario(address, timeout=2) as registry:
+async def test_resolve_rejects_data_older_than_already_seen(address: str) -> None:
+    async with connected(address, timeout=2) as registry:
         await registry.status()
         registry._channel.seen = 10**9
 
@@ -292,8 +295,8 @@ async def test_an_answer_is_never_older_than_what_this_client_has_seen(address: 
             await registry.resolve("r17", max_stale=60)
 
 
-async def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_unknown_instance_cannot_be_deregistered_or_drained(address: str) -> None:
+    async with connected(address) as registry:
         with pytest.raises(UnknownService):
             await registry.deregister("r18", "x")
         await registry.register("r18", port=1)
@@ -304,7 +307,7 @@ async def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "field"),
+    ("arguments", "field"),
     [
         ({"port": 0}, "port"),
         ({"port": 1, "host": "0.0.0.0"}, "host"),
@@ -316,17 +319,17 @@ async def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
     ],
 )
 async def test_invalid_registration_is_rejected_before_it_is_sent(
-    address: str, given: dict[str, object], field: str
+    address: str, arguments: dict[str, object], field: str
 ) -> None:
-    async with scenario(address) as registry:
+    async with connected(address) as registry:
         with pytest.raises(Invalid) as caught:
-            registry.register("r19", **given)  # type: ignore[arg-type]
+            registry.register("r19", **arguments)  # type: ignore[arg-type]
 
         assert caught.value.field == field
 
 
-async def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> None:
-    async with scenario(address) as registry:
+async def test_every_operation_rejects_an_invalid_name(address: str) -> None:
+    async with connected(address) as registry:
         for method in (registry.service, registry.watch, lambda n: registry.register(n, port=1)):
             with pytest.raises(Invalid):
                 method("not\na name")
@@ -336,11 +339,11 @@ async def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> Non
             registry.service("r20", policy="best")
 
 
-async def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_stands_down(
+async def test_later_registration_of_an_id_supersedes_the_earlier(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.ERROR, "waypost"):
-        async with scenario(address) as registry:
+        async with connected(address) as registry:
             older = await registry.register("r21", port=1, id="one")
             async with waypost.connect(address, cache_dir=None) as other:
                 newer = await other.register("r21", port=2, id="one")
@@ -359,16 +362,15 @@ async def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_
     assert "is no longer registered" in caplog.text
 
 
-async def test_superseded_registration_is_notified_and_cannot_drain_its_successor(
+async def test_superseded_registration_cannot_drain_its_successor(
     address: str,
 ) -> None:
-    async with scenario(address) as registry:
+    async with connected(address) as registry:
         older = await registry.register("r30", port=1, id="one")
         async with waypost.connect(address, cache_dir=None) as other:
             await other.register("r30", port=2, id="one")
 
-            async with asyncio.timeout(10):
-                assert isinstance(await older.ended(), waypost.Superseded)
+            assert isinstance(await older.ended(), waypost.Superseded)
             with pytest.raises(waypost.Superseded):
                 await older.drain(0)
 
@@ -376,30 +378,28 @@ async def test_superseded_registration_is_notified_and_cannot_drain_its_successo
             assert (record.instance.port, record.health) == (2, "passing")
 
 
-async def test_leaving_the_block_of_a_superseded_registration_leaves_the_newer_one_alone(
+async def test_exit_of_a_superseded_registration_keeps_its_successor(
     address: str,
 ) -> None:
-    async with scenario(address) as registry, waypost.connect(address, cache_dir=None) as other:
+    async with connected(address) as registry, waypost.connect(address, cache_dir=None) as other:
         async with registry.register("r22", port=1, id="one"):
             await other.register("r22", port=2, id="one")
 
         assert [i.port for i in (await other.resolve("r22")).instances] == [2]
 
 
-async def test_an_address_that_the_registry_cannot_reach_is_warned_about(
+async def test_unreachable_address_logs_a_warning(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         port = listening.getsockname()[1]
-        with socket.create_server(("127.0.0.1", 0)) as gone:
-            dead = gone.getsockname()[1]
+        dead = free_port()
 
         with caplog.at_level(logging.WARNING, "waypost"):
-            async with scenario(address) as registry:
+            async with connected(address) as registry:
                 await registry.register("r23", port=port, id="reachable")
                 await registry.register("r23", port=dead, id="unreachable", host="127.0.0.1")
-                while "unreachable" not in caplog.text:
-                    await asyncio.sleep(0.02)
+                await wait_until(lambda: "unreachable" in caplog.text, "the warning is logged")
 
     (warning,) = [r.getMessage() for r in caplog.records if "connection test" in r.getMessage()]
     assert f"unreachable is registered at 127.0.0.1:{dead}" in warning
@@ -408,10 +408,10 @@ async def test_an_address_that_the_registry_cannot_reach_is_warned_about(
     assert "host=" in warning
 
 
-async def test_all_registrations_of_a_client_share_one_session_with_its_shortest_lease(
+async def test_registrations_of_a_client_share_one_session(
     address: str,
 ) -> None:
-    async with scenario(address) as registry:
+    async with connected(address) as registry:
         before = (await registry.status()).sessions
         await asyncio.gather(
             *(registry.register("r24", port=p, ttl=t) for p, t in ((1, 10), (2, 0.5), (3, 60)))
@@ -422,7 +422,7 @@ async def test_all_registrations_of_a_client_share_one_session_with_its_shortest
         assert (await registry.status()).sessions == before + 1
 
 
-async def test_a_closed_client_says_so(address: str) -> None:
+async def test_closed_client_raises_unavailable(address: str) -> None:
     async with waypost.connect(address, cache_dir=None) as registry:
         await registry.status()
     await registry.close()
@@ -432,11 +432,10 @@ async def test_a_closed_client_says_so(address: str) -> None:
         await registry.register("r25", port=1)
 
 
-async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        dead = gone.getsockname()[1]
+async def test_unreachable_error_names_the_address_and_the_fix() -> None:
+    dead = free_port()
 
-    async with scenario(f"127.0.0.1:{dead}") as registry:
+    async with connected(f"127.0.0.1:{dead}") as registry:
         for method in (
             registry.status(),
             registry.resolve("r26"),
@@ -454,7 +453,7 @@ async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -
                 pass
 
 
-async def test_idle_provider_looks_for_load_less_and_less_often(
+async def test_idle_provider_polls_its_load_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pauses: list[float] = []

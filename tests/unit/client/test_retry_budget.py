@@ -1,14 +1,16 @@
+"""Tests for the token bucket that limits a client's retries."""
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._client.request_sender import TOKENS_MAX, RetryBudget
 
 
-def test_a_client_that_only_fails_adds_little_more_than_a_fifth_to_the_load() -> None:
+def test_retries_add_about_a_fifth_to_the_load() -> None:
     budget = RetryBudget(0)
     sent = retried = 0
 
-    for ms in range(0, 10_000, 1):  # a request each millisecond, each of which fails
+    for ms in range(0, 10_000, 1):  # One request fails every millisecond.
         sent += 1
         budget.earn(ms)
         retried += budget.spend(ms)
@@ -16,7 +18,7 @@ def test_a_client_that_only_fails_adds_little_more_than_a_fifth_to_the_load() ->
     assert retried <= 0.2 * sent + TOKENS_MAX + 3 * 10 + 1
 
 
-def test_a_client_that_asks_seldom_gets_its_retries() -> None:
+def test_infrequent_requests_can_always_retry() -> None:
     budget = RetryBudget(0)
 
     for ms in range(0, 100_000, 1000):
@@ -26,7 +28,7 @@ def test_a_client_that_asks_seldom_gets_its_retries() -> None:
         assert budget.spend(ms)
 
 
-def test_an_empty_budget_fills_again_with_time() -> None:
+def test_empty_budget_refills_over_time() -> None:
     budget = RetryBudget(0)
     while budget.spend(0):
         pass
@@ -35,7 +37,7 @@ def test_an_empty_budget_fills_again_with_time() -> None:
     assert budget.spend(1000)
 
 
-def test_a_clock_that_stands_still_or_steps_back_earns_nothing() -> None:
+def test_stopped_or_reversed_clock_earns_no_tokens() -> None:
     budget = RetryBudget(10_000)
     while budget.spend(10_000):
         pass
@@ -45,7 +47,7 @@ def test_a_clock_that_stands_still_or_steps_back_earns_nothing() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 2000))))
-def test_the_budget_is_never_overdrawn(steps: list[tuple[bool, int]]) -> None:
+def test_budget_is_never_overdrawn(steps: list[tuple[bool, int]]) -> None:
     budget = RetryBudget(0)
     now = spent = earned = 0
 

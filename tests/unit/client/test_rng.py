@@ -1,3 +1,5 @@
+"""The client has its own random number generator."""
+
 import os
 import random
 
@@ -6,7 +8,7 @@ from waypost._client import rng
 from waypost.testing._registry import TemporaryRegistry
 
 
-def test_a_program_that_seeds_its_random_numbers_gets_the_same_with_a_client_beside(
+def test_client_leaves_the_global_random_state_unchanged(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     random.seed(7)
@@ -23,7 +25,7 @@ def test_a_program_that_seeds_its_random_numbers_gets_the_same_with_a_client_bes
     assert random.getstate() == before
 
 
-def test_processes_forked_from_one_do_not_draw_the_same() -> None:
+def test_forked_child_gets_different_random_numbers() -> None:
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:

@@ -1,4 +1,4 @@
-"""A view has its service's routing rule from the node, across reconnects, and from the cache."""
+"""A view gets its routing rule from the node, and keeps it across reconnects and in the cache."""
 
 import asyncio
 from pathlib import Path
@@ -6,8 +6,7 @@ from pathlib import Path
 import msgspec
 
 from tests.unit.client.records import record
-from tests.unit.client.scripted import connect_here, scripted
-from tests.unit.client.test_live_views import begun, scenario
+from tests.unit.client.scripted import client_and_node, connect_here, scripted
 from waypost._client import service_cache
 from waypost._client.service_cache import CachedService, ServiceCache
 from waypost._protocol import wire
@@ -17,19 +16,19 @@ RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
 
 
 async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> None:
-    async with scenario() as (registry, node):
+    async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         view = watch._queue.live_view
         refreshed: list[RoutingRule | None] = []
         view.refreshes.append(lambda: refreshed.append(view.rule))
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.RULE, watch_id, RULE)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
         await node.expect(wire.SEEN)
         node.peer.send(wire.RULE, watch_id, RoutingRule({"2": 100.0}))
         node.peer.close()
 
-        watch_id, _ = await begun(node)
+        watch_id, _ = await node.expect_watch()
         node.peer.send(wire.BOOKMARK, watch_id, 4)  # A node that is behind sends no rule.
         await node.expect(wire.SEEN)
         node.peer.send(wire.RULE, watch_id, msgspec.Raw(wire.encode(None)))
@@ -44,7 +43,7 @@ async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path)
         address = str(node.address)
         async with connect_here(address, cache_dir=tmp_path) as registry:
             watch = registry.watch("orders")
-            watch_id, _ = await begun(node)
+            watch_id, _ = await node.expect_watch()
             node.peer.send(wire.RULE, watch_id, RULE)
             node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
             await node.expect(wire.SEEN)

@@ -1,6 +1,5 @@
 """Tests for the cache that serves results while the registry is unreachable."""
 
-import asyncio
 import logging
 import os
 import time
@@ -8,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from tests.unit.client.scripted import Peer, scripted
 from waypost._client import service_cache
@@ -17,7 +18,7 @@ from waypost._protocol import wire
 from waypost.errors import Unavailable
 
 
-async def written(directory: Path, *services: str, registry: str = "r:1") -> None:
+async def write_cache(directory: Path, *services: str, registry: str = "r:1") -> None:
     cache = ServiceCache(directory, registry)
     for service in services:
         known = cache.known(service, "c1", 1000, [record("o1", service=service)])
@@ -26,7 +27,7 @@ async def written(directory: Path, *services: str, registry: str = "r:1") -> Non
 
 
 async def test_cache_written_by_one_process_is_read_by_another(tmp_path: Path) -> None:
-    await written(tmp_path / "made", "orders")
+    await write_cache(tmp_path / "made", "orders")
 
     recalled = ServiceCache(tmp_path / "made", "r:1").recall("orders")
 
@@ -38,14 +39,14 @@ async def test_cache_written_by_one_process_is_read_by_another(tmp_path: Path) -
     assert (tmp_path / "made").stat().st_mode & 0o777 == 0o700
 
 
-async def test_registries_and_services_are_told_apart(tmp_path: Path) -> None:
-    await written(tmp_path, "orders")
+async def test_entries_are_keyed_by_registry_and_service(tmp_path: Path) -> None:
+    await write_cache(tmp_path, "orders")
 
     assert ServiceCache(tmp_path, "other:1").recall("orders") is None
     assert ServiceCache(tmp_path, "r:1").recall("web") is None
 
 
-async def test_without_a_directory_it_remembers_and_writes_nothing(tmp_path: Path) -> None:
+async def test_cache_without_a_directory_uses_only_memory(tmp_path: Path) -> None:
     cache = ServiceCache(None, "r:1")
     cache.remember(cache.known("orders", "c1", 1000, []))
     recalled = cache.recall("orders")
@@ -55,10 +56,10 @@ async def test_without_a_directory_it_remembers_and_writes_nothing(tmp_path: Pat
 
 
 @pytest.mark.parametrize("content", [b"", b"\xc1", b"\x95\x01", b"garbage" * 100])
-async def test_a_damaged_file_is_reported_and_not_used(
+async def test_damaged_file_is_logged_and_ignored(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await written(tmp_path, "orders")
+    await write_cache(tmp_path, "orders")
     (file,) = tmp_path.iterdir()
     file.write_bytes(content)
 
@@ -68,29 +69,29 @@ async def test_a_damaged_file_is_reported_and_not_used(
     assert str(file) in caplog.text
 
 
-async def test_a_directory_that_cannot_be_written_is_reported_once_and_fails_nothing(
+async def test_unwritable_directory_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    in_the_way = tmp_path / "file"
-    in_the_way.write_bytes(b"")
+    regular_file = tmp_path / "file"
+    regular_file.write_bytes(b"")
 
     with caplog.at_level(logging.WARNING, "waypost"):
-        await written(in_the_way, "orders", "web")
+        await write_cache(regular_file, "orders", "web")
 
     assert len(caplog.records) == 1
-    assert str(in_the_way) in caplog.text
+    assert str(regular_file) in caplog.text
 
 
-async def test_no_more_files_are_kept_than_there_may_be_and_the_oldest_go(
+async def test_oldest_files_are_deleted_at_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service_cache, "FILES_MAX", 3)
     for age, service in enumerate("abcd"):
-        await written(tmp_path, service)
+        await write_cache(tmp_path, service)
         for file in tmp_path.iterdir():
             stat = file.stat()
             os.utime(file, (stat.st_atime, stat.st_mtime - 10 + age))
-    await written(tmp_path, "e")
+    await write_cache(tmp_path, "e")
 
     cache = ServiceCache(tmp_path, "r:1")
 
@@ -99,14 +100,14 @@ async def test_no_more_files_are_kept_than_there_may_be_and_the_oldest_go(
     assert cache.recall("a") is None
 
 
-async def test_a_service_that_is_too_large_is_not_kept(
+async def test_oversized_service_is_not_cached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await written(tmp_path, "orders")
+    await write_cache(tmp_path, "orders")
     monkeypatch.setattr(service_cache, "FILE_BYTES_MAX", 20)
 
     with caplog.at_level(logging.WARNING, "waypost"):
-        await written(tmp_path, "orders")
+        await write_cache(tmp_path, "orders")
 
     assert list(tmp_path.iterdir()) == []
     assert "limit 20" in caplog.text
@@ -121,28 +122,27 @@ def test_memory_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [cache.recall(service) is None for service in "abc"] == [True, False, False]
 
 
-async def test_many_changes_within_a_second_are_one_write(
+async def test_rapid_changes_cause_one_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service_cache, "WRITE_AFTER_S", 0.05)
 
-    made: list[CachedService] = []
+    entries: list[CachedService] = []
     cache = ServiceCache(tmp_path, "r:1")
 
     def make() -> CachedService:
-        made.append(cache.known("orders", "c1", len(made), []))
-        return made[-1]
+        entries.append(cache.known("orders", "c1", len(entries), []))
+        return entries[-1]
 
     for _ in range(100):
         cache.write_later("orders", make)
-    while not list(tmp_path.glob("*.msgpack")):
-        await asyncio.sleep(0.005)
-    assert len(made) == 1
+    await wait_until(lambda: list(tmp_path.glob("*.msgpack")), "the file is written")
+    assert len(entries) == 1
     await cache.close()
-    assert len(made) == 1
+    assert len(entries) == 1
 
 
-def test_the_cache_is_where_caches_belong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_directory_follows_xdg_cache_home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/var/cache/me")
     assert directory_default() == Path("/var/cache/me/waypost")
     for no_path in ("", "relative"):
@@ -150,10 +150,9 @@ def test_the_cache_is_where_caches_belong(monkeypatch: pytest.MonkeyPatch) -> No
         assert directory_default() == Path.home() / ".cache" / "waypost"
 
 
-async def taught(directory: Path) -> str:
-    """Let a client learn one service from a registry that is gone afterwards."""
-
-    async with scripted() as node:
+async def fill_cache(directory: Path, port: int = 0) -> str:
+    """Cache one service from a node that then stops, and return the node's address."""
+    async with scripted(port or free_port()) as node:
 
         def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
             peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1", port=9001)]))
@@ -164,11 +163,11 @@ async def taught(directory: Path) -> str:
         return str(node.address)
 
 
-async def test_a_consumer_that_starts_while_the_registry_is_away_uses_what_is_on_disk(
+async def test_consumer_that_starts_during_an_outage_uses_the_disk(
     tmp_path: Path,
 ) -> None:
     before = time.time()
-    address = await taught(tmp_path)
+    address = await fill_cache(tmp_path)
 
     async with connect(address, cache_dir=tmp_path) as registry:
         orders = registry.service("orders")
@@ -185,8 +184,8 @@ async def test_a_consumer_that_starts_while_the_registry_is_away_uses_what_is_on
         assert watch.source == "disk"
 
 
-async def test_nothing_is_made_up_for_what_was_never_known(tmp_path: Path) -> None:
-    address = await taught(tmp_path)
+async def test_uncached_or_strict_read_fails_during_an_outage(tmp_path: Path) -> None:
+    address = await fill_cache(tmp_path)
 
     async with connect(address, cache_dir=tmp_path) as registry:
         with pytest.raises(Unavailable):
@@ -199,14 +198,13 @@ async def test_nothing_is_made_up_for_what_was_never_known(tmp_path: Path) -> No
             await registry.resolve("orders", consistency="linearizable")
 
 
-async def test_the_registry_replaces_what_was_on_disk_as_soon_as_it_answers(tmp_path: Path) -> None:
-    address = await taught(tmp_path)
-    host, _, port = address.rpartition(":")
+async def test_registry_data_replaces_the_disk_cache_on_connect(tmp_path: Path) -> None:
+    address = await fill_cache(tmp_path, port := free_port())
 
     async with connect(address, cache_dir=tmp_path) as registry:
         watch = registry.watch("orders")
         assert (await anext(watch)).record.instance.port == 9001
-        async with scripted() as node:
+        async with scripted(port) as node:
             node.cluster, node.revision = "c1", 5
 
             def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
@@ -215,15 +213,12 @@ async def test_the_registry_replaces_what_was_on_disk_as_soon_as_it_answers(tmp_
                 peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(5, [newer]))
 
             node.responders[wire.WATCH] = snapshot
-            server = await asyncio.start_server(node.serve, host, int(port))
-            async with server:
-                change = await anext(watch)
-                assert (change.kind, change.record.instance.port) == ("changed", 9002)
-                assert watch.source == "follower"
-                await registry.close()
+            change = await anext(watch)
+            assert (change.kind, change.record.instance.port) == ("changed", 9002)
+            assert watch.source == "follower"
 
 
-async def test_a_resolve_is_remembered_too_for_when_the_registry_is_lost(tmp_path: Path) -> None:
+async def test_resolve_result_is_cached_for_an_outage(tmp_path: Path) -> None:
     async with scripted() as node:
 
         def resolved(peer: Peer, frame_id: int, body: bytes) -> None:
@@ -235,8 +230,7 @@ async def test_a_resolve_is_remembered_too_for_when_the_registry_is_lost(tmp_pat
             assert (await registry.resolve("orders")).source == "leader"
             node.responders.pop(wire.HELLO)
             node.peer.close()
-            while registry._channel.connection is not None:
-                await asyncio.sleep(0)
+            await wait_until(lambda: registry._channel.connection is None, "the connection is lost")
 
             result = await registry.resolve("orders")
 

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import waypost
+from tests.support.virtual_time import on_virtual_time
+from tests.support.waiting import wait_until
 from tests.unit.client.scripted import (
     Peer,
     ScriptedNode,
@@ -21,6 +23,8 @@ from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
+
+pytestmark = on_virtual_time
 
 
 @asynccontextmanager
@@ -50,7 +54,7 @@ def refuse(*outcomes: Refused) -> Callable[[Peer, int, bytes], None]:
     return respond
 
 
-async def test_the_session_is_attached_before_anything_is_registered_under_it() -> None:
+async def test_session_is_attached_before_the_first_registration() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, ttl=4, grace=1)
 
@@ -73,32 +77,32 @@ async def test_watch_only_client_attaches_no_session() -> None:
         assert (await nodes[0].received.get())[0] == wire.WATCH
 
 
-async def test_registrations_of_one_turn_travel_in_one_write() -> None:
+async def test_concurrent_registrations_share_one_write() -> None:
     async with scenario() as (registry, nodes):
         await asyncio.gather(*(registry.register("orders", port=p) for p in range(1, 51)))
 
         assert len(await next_write(nodes[0])) == 50
 
 
-async def test_a_reconnect_registers_everything_again_in_one_write_under_the_same_session() -> None:
+async def test_reconnect_resends_all_registrations_in_one_write() -> None:
     async with scenario() as (registry, nodes):
-        held = [await registry.register("orders", port=p) for p in (1, 2, 3)]
+        registrations = [await registry.register("orders", port=p) for p in (1, 2, 3)]
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
-        for _ in held:
+        for _ in registrations:
             await next_write(nodes[0])
 
         nodes[0].peer.close()
 
         assert wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
-        again = await next_write(nodes[0])
-        assert [command.instance for command in again] == [one.instance for one in held]
-        assert {command.instance.incarnation for command in again} == {7}
+        resent = await next_write(nodes[0])
+        assert [command.instance for command in resent] == [one.instance for one in registrations]
+        assert {command.instance.incarnation for command in resent} == {7}
 
 
-async def test_a_registry_that_still_has_what_was_registered_is_told_nothing_again() -> None:
+async def test_reconnect_skips_instances_that_the_session_holds() -> None:
     async with scenario() as (registry, nodes):
-        held = [await registry.register("orders", port=p, id=f"o{p}") for p in (1, 2)]
-        for _ in held:
+        registrations = [await registry.register("orders", port=p, id=f"o{p}") for p in (1, 2)]
+        for _ in registrations:
             await next_write(nodes[0])
         nodes[0].responders[wire.ATTACH] = attaches_holding(
             ("orders", "o1", 7), ("orders", "o2", 7)
@@ -106,15 +110,15 @@ async def test_a_registry_that_still_has_what_was_registered_is_told_nothing_aga
 
         nodes[0].peer.close()
         await nodes[0].expect(wire.ATTACH)
-        await held[0].set_health("warning")
+        await registrations[0].set_health("warning")
 
         (register,) = await next_write(nodes[0])
         assert (register.instance.id, register.health) == ("o1", "warning")
-        assert [one.state for one in held] == ["registered", "registered"]
+        assert [one.state for one in registrations] == ["registered", "registered"]
 
 
-@pytest.mark.parametrize("lost", [[], [("orders", "o2", 6)]], ids=["gone", "another life of it"])
-async def test_reconnect_registers_only_the_instances_that_the_registry_lost(
+@pytest.mark.parametrize("lost", [[], [("orders", "o2", 6)]], ids=["gone", "other incarnation"])
+async def test_reconnect_resends_only_the_lost_instances(
     lost: list[tuple[str, str, int]],
 ) -> None:
     async with scenario() as (registry, nodes):
@@ -129,7 +133,7 @@ async def test_reconnect_registers_only_the_instances_that_the_registry_lost(
         assert (register.instance.id, register.instance.incarnation) == ("o2", 7)
 
 
-async def test_another_registry_is_told_everything_whatever_it_holds() -> None:
+async def test_new_cluster_id_resends_permanent_instances_too() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, id="kept")
         await registry.register("orders", port=2, id="permanent", ttl=0)
@@ -143,23 +147,23 @@ async def test_another_registry_is_told_everything_whatever_it_holds() -> None:
         assert [c.instance.id for c in await next_write(nodes[0])] == ["kept", "permanent"]
 
 
-async def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same_write() -> None:
-    def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
+async def test_interrupted_write_is_resent_unchanged_to_another_node() -> None:
+    def disconnect(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.close()
 
     async with scenario(nodes=2) as (registry, nodes):
         connection = await registry._channel.connected()
-        here = next(node for node in nodes if node.address == connection.address)
-        there = next(node for node in nodes if node is not here)
-        here.responders[wire.WRITE] = break_off
+        current = next(node for node in nodes if node.address == connection.address)
+        other = next(node for node in nodes if node is not current)
+        current.responders[wire.WRITE] = disconnect
 
         registration = await registry.register("orders", port=1)
 
         assert registration.state == "registered"
-        assert await here.expect(wire.WRITE) == await there.expect(wire.WRITE)
+        assert await current.expect(wire.WRITE) == await other.expect(wire.WRITE)
 
 
-async def test_a_write_whose_fate_the_node_does_not_know_is_said_again_as_the_same_write() -> None:
+async def test_timed_out_write_is_resent_unchanged() -> None:
     def timed_out(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "timed-out", "the leader was lost")
@@ -172,10 +176,10 @@ async def test_a_write_whose_fate_the_node_does_not_know_is_said_again_as_the_sa
         assert await nodes[0].expect(wire.WRITE) == await nodes[0].expect(wire.WRITE)
 
 
-async def test_an_answer_from_before_the_session_ended_does_not_count_as_registered() -> None:
-    """The registration was carried out, its answer was lost, and then the lease was over."""
+async def test_response_from_an_expired_session_triggers_a_new_write() -> None:
+    """The registration is applied, its response is lost, and then the lease expires."""
 
-    def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
+    def disconnect(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = repeats
         peer.close()
 
@@ -184,21 +188,21 @@ async def test_an_answer_from_before_the_session_ended_does_not_count_as_registe
         peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(3, [7]))
 
     async with scenario() as (registry, nodes):
-        nodes[0].responders[wire.WRITE] = break_off
+        nodes[0].responders[wire.WRITE] = disconnect
         nodes[0].responders[wire.ATTACH] = attaches_holding()
         nodes[0].revision = 9
 
         registration = await registry.register("orders", port=1)
 
         assert registration.state == "registered"
-        first, again, then = [await nodes[0].expect(wire.WRITE) for _ in range(3)]
-        assert first == again
-        (register,) = wire.decode_write(then[1])
+        first, resent, renewed = [await nodes[0].expect(wire.WRITE) for _ in range(3)]
+        assert first == resent
+        (register,) = wire.decode_write(renewed[1])
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
 
 
-async def test_a_session_that_was_attached_elsewhere_without_need_is_attached_here_again() -> None:
+async def test_session_is_reattached_after_a_moved_notice() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
@@ -208,13 +212,13 @@ async def test_a_session_that_was_attached_elsewhere_without_need_is_attached_he
         assert wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
 
 
-async def test_a_write_that_was_under_way_when_the_connection_broke_is_said_again() -> None:
-    def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
+async def test_interrupted_write_is_resent_after_a_reconnect() -> None:
+    def disconnect(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
         peer.close()
 
     async with scenario() as (registry, nodes):
-        nodes[0].responders[wire.WRITE] = break_off
+        nodes[0].responders[wire.WRITE] = disconnect
 
         registration = await registry.register("orders", port=1)
 
@@ -222,7 +226,7 @@ async def test_a_write_that_was_under_way_when_the_connection_broke_is_said_agai
         assert len(nodes[0].peers) == 2
 
 
-async def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
+async def test_session_is_reattached_after_unknown_session() -> None:
     async with scenario() as (registry, nodes):
         registration = await registry.register("orders", port=1)
         await nodes[0].expect(wire.WRITE)
@@ -236,16 +240,14 @@ async def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
         assert register.health == "warning"
 
 
-async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_others_stay() -> (
-    None
-):
+async def test_superseded_registration_is_dropped_on_reconnect() -> None:
     async with scenario() as (registry, nodes):
         first = await registry.register("orders", port=1)
         second = await registry.register("orders", port=2)
 
         def supersede(peer: Peer, frame_id: int, body: bytes) -> None:
             peer.node.responders[wire.WRITE] = registers_all
-            outcomes = wire.Outcomes(9, [Refused("superseded", "a newer life"), 8])
+            outcomes = wire.Outcomes(9, [Refused("superseded", "a newer incarnation exists"), 8])
             peer.send(wire.OUTCOMES, frame_id, outcomes)
 
         nodes[0].responders[wire.WRITE] = supersede
@@ -261,7 +263,7 @@ async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_
         assert [command.instance.port for command in await next_write(nodes[0])] == [2]
 
 
-async def test_a_registry_that_cannot_write_now_is_asked_again_until_it_can() -> None:
+async def test_registration_is_retried_while_there_is_no_leader() -> None:
     def fail_once(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "unavailable", "no leader")
@@ -274,7 +276,7 @@ async def test_a_registry_that_cannot_write_now_is_asked_again_until_it_can() ->
         assert registration.state == "registered"
 
 
-async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> None:
+async def test_persistent_refusal_reports_the_attempt_count() -> None:
     def overloaded(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "overloaded", "too many", retry_after=0.05)
 
@@ -285,9 +287,9 @@ async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> N
             await registry.register("orders", port=1, wait=0)
 
 
-async def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> None:
+async def test_timed_out_registration_is_deregistered_later() -> None:
     async with scenario(timeout=0.2) as (registry, nodes):
-        del nodes[0].responders[wire.WRITE]  # taken, and never answered
+        del nodes[0].responders[wire.WRITE]  # The node never responds to the write.
 
         with pytest.raises(TimedOut):
             await registry.register("orders", port=1, id="one", wait=0)
@@ -298,37 +300,37 @@ async def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> 
         assert await next_write(nodes[0]) == [Deregister("orders", "one", 7)]
 
 
-async def test_a_node_that_cannot_write_is_left_for_one_that_can() -> None:
+async def test_client_fails_over_from_a_node_that_cannot_write() -> None:
     def no_leader(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "unavailable", "cut off from the majority")
 
     async with scenario(nodes=2) as (registry, nodes):
         connection = await registry._channel.connected()
-        here = next(node for node in nodes if node.address == connection.address)
-        there = next(node for node in nodes if node is not here)
-        here.responders[wire.WRITE] = no_leader
+        current = next(node for node in nodes if node.address == connection.address)
+        other = next(node for node in nodes if node is not current)
+        current.responders[wire.WRITE] = no_leader
 
         registration = await registry.register("orders", port=1)
 
         assert registration.state == "registered"
-        assert len(await next_write(there)) == 1
+        assert len(await next_write(other)) == 1
 
 
-async def test_a_node_that_is_going_hands_the_session_over_before_its_connection_ends() -> None:
+async def test_session_moves_away_from_a_stopping_node() -> None:
     async with scenario(nodes=2) as (registry, nodes):
         await registry.register("orders", port=1)
-        here, there = sorted(nodes, key=lambda node: not node.peers)
-        session = wire.decode_attach((await here.expect(wire.ATTACH))[1]).session
+        current, other = sorted(nodes, key=lambda node: not node.peers)
+        session = wire.decode_attach((await current.expect(wire.ATTACH))[1]).session
 
-        here.peer.send(wire.GOING, 0)
+        current.peer.send(wire.GOING, 0)
 
-        assert wire.decode_attach((await there.expect(wire.ATTACH))[1]).session == session
-        (register,) = await next_write(there)
+        assert wire.decode_attach((await other.expect(wire.ATTACH))[1]).session == session
+        (register,) = await next_write(other)
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
 
 
-async def test_closing_ends_the_session_before_the_connection() -> None:
+async def test_close_detaches_the_session() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
@@ -338,24 +340,23 @@ async def test_closing_ends_the_session_before_the_connection() -> None:
         assert wire.decode_text((await nodes[0].expect(wire.DETACH))[1]) == session
 
 
-async def test_leaving_while_no_registry_answers_is_caught_up_with_on_the_next_connection() -> None:
+async def test_deregistration_during_an_outage_is_sent_on_reconnect() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=2, id="stays")
         async with registry.register("orders", port=1, id="goes"):
             nodes[0].responders.pop(wire.HELLO)
             nodes[0].peer.close()
-            while registry._channel.connection is not None:
-                await asyncio.sleep(0)
+            await wait_until(lambda: registry._channel.connection is None, "the connection is lost")
 
         nodes[0].responders[wire.HELLO] = ScriptedNode.welcome
         for _ in range(2):
-            await next_write(nodes[0])  # as they were registered
-        commands = await next_write(nodes[0]) + await next_write(nodes[0])
-        assert commands[0] == Deregister("orders", "goes", 7)
-        assert [command.instance.id for command in commands[1:]] == ["stays"]
+            await next_write(nodes[0])  # Skip the original registrations.
+        register, deregister = await next_write(nodes[0])
+        assert deregister == Deregister("orders", "goes", 7)
+        assert register.instance.id == "stays"
 
 
-async def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> None:
+async def test_shorter_ttl_or_grace_reattaches_the_session() -> None:
     async with scenario() as (registry, nodes):
         leases = []
         for ttl, grace in ((10, 2), (20, 3), (5, 2), (0, 0), (7, 0)):
@@ -369,7 +370,7 @@ async def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> 
         assert leases == [(10_000, 2000), (5000, 2000), (5000, 0)]
 
 
-async def test_a_permanent_instance_needs_no_session() -> None:
+async def test_permanent_instance_needs_no_session() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, ttl=0)
 
@@ -379,9 +380,7 @@ async def test_a_permanent_instance_needs_no_session() -> None:
         assert wire.decode_write(body)[0].session == ""  # type: ignore[union-attr]
 
 
-async def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being_registered() -> (
-    None
-):
+async def test_invalid_registration_does_not_fail_its_batch() -> None:
     def refuses_port_2(peer: Peer, frame_id: int, body: bytes) -> None:
         commands = wire.decode_write(body)
         if any(isinstance(c, Register) and c.instance.port == 2 for c in commands):
@@ -402,10 +401,10 @@ async def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being
             waypost.Registration,
             waypost.Registration,
         ]
-        assert not registry._session._is_careful, "and then it is back to one write for all"
+        assert not registry._session._is_careful, "batching must resume"
 
 
-async def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() -> None:
+async def test_session_is_reattached_after_an_invalid_session_fault() -> None:
     def wrong_session(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "invalid", "not attached to this connection", field="session")

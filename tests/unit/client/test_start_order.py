@@ -2,13 +2,13 @@
 
 import asyncio
 import logging
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
 import waypost
+from tests.support.ports import free_port
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
@@ -17,9 +17,8 @@ from waypost.model import Change
 
 @pytest.fixture
 def port() -> int:
-    """Where a registry will be, and is not yet."""
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        return int(gone.getsockname()[1])
+    """Return the port of a registry that has not started yet."""
+    return free_port()
 
 
 @contextmanager
@@ -36,7 +35,7 @@ def first_change(port: int, service: str) -> Change:
         return next(observer.watch(service))
 
 
-async def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
+async def test_asyncio_provider_can_start_before_the_registry(
     port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "waypost"):
@@ -61,7 +60,7 @@ async def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_w
     assert "connection refused" in caplog.messages[0]
 
 
-def test_a_blocking_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
+def test_blocking_provider_can_start_before_the_registry(
     port: int,
 ) -> None:
     with (
@@ -73,7 +72,7 @@ def test_a_blocking_provider_starts_without_a_registry_and_is_registered_when_th
             assert first_change(port, "orders").record.instance == registration.instance
 
 
-def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
+def test_service_provider_can_start_before_the_registry(
     port: int,
 ) -> None:
     with (
@@ -90,7 +89,7 @@ async def test_register_with_wait_succeeds_when_the_registry_starts_late(
     async with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
         registering = asyncio.ensure_future(registry.register("orders", port=1, wait=60))
         with pytest.raises(Unavailable):
-            await registry.status()  # by then its first attempts have failed
+            await registry.status()  # The first connection attempts have now failed.
         assert not registering.done()
         with started(port):
             assert (await registering).state == "registered"
@@ -102,7 +101,9 @@ def test_register_that_times_out_raises_and_is_not_retried_later(port: int) -> N
             with pytest.raises(Unavailable, match="connection refused"):
                 registry.register("orders", port=1, wait=wait)
         with pytest.raises(Unavailable, match="connection refused"):
-            registry.register("orders", port=2, ttl=0)  # its program may end at once
+            registry.register(
+                "orders", port=2, ttl=0
+            )  # A permanent registration waits, as its program may exit next.
         with pytest.raises(Invalid, match="wait"):
             registry.register("orders", port=2, wait=-1)
         with started(port):
@@ -110,7 +111,7 @@ def test_register_that_times_out_raises_and_is_not_retried_later(port: int) -> N
             assert [i.port for i in registry.resolve("orders").instances] == [3]
 
 
-def test_a_registry_whose_name_does_not_resolve_yet_keeps_no_provider_from_starting() -> None:
+def test_provider_starts_if_the_registry_name_does_not_resolve() -> None:
     with (
         waypost.connect("registry.invalid:8300", cache_dir=None) as registry,
         registry.register("orders", port=1) as registration,
@@ -119,7 +120,7 @@ def test_a_registry_whose_name_does_not_resolve_yet_keeps_no_provider_from_start
     assert registration.state == "left"
 
 
-def test_a_consumer_that_starts_before_its_registry_is_told_so_and_works_once_it_is_there(
+def test_consumer_raises_unavailable_until_the_registry_starts(
     port: int,
 ) -> None:
     with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:

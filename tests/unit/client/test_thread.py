@@ -2,13 +2,16 @@
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import waypost
-from tests.unit.client.test_blocking import run_python
+from tests.unit.client.programs import run_python
+from waypost._client import loop_watchdog
+from waypost.testing import _controller
+from waypost.testing._registry import TemporaryRegistry
 
 
 @pytest.fixture
@@ -21,33 +24,35 @@ def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "waypost client"]
 
 
-async def test_a_provider_whose_event_loop_is_busy_for_longer_than_its_lease_stays_registered(
-    address: str, observer: waypost.BlockingRegistry
+async def test_provider_keeps_its_lease_while_its_loop_is_blocked(
+    waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 30)  # Allow for a busy machine.
     async with (
-        waypost.connect(address, cache_dir=None) as registry,
+        waypost.connect(waypost_registry.address, cache_dir=None) as registry,
         registry.register("h1", port=1, ttl=0.5, grace=0),
     ):
-        before = observer.resolve("h1").records
-        time.sleep(2)
-        assert observer.resolve("h1").records == before
+        before = (await registry.resolve("h1")).records
+        with ThreadPoolExecutor() as threads:
+            threads.submit(waypost_registry.clock.advance, 2).result()
+        assert (await registry.resolve("h1")).records == before
 
 
-async def test_a_view_is_current_though_the_event_loop_was_busy_while_it_changed(
+async def test_view_is_updated_while_its_loop_is_blocked(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
-    """Else a provider that was told that nobody picks it any more would be picked all the same."""
+    """Otherwise a consumer could pick an instance whose drain it has confirmed."""
 
     async with waypost.connect(address, cache_dir=None) as registry:
         first = observer.register("h2", port=1)
         view = registry.service("h2")
         await view.ready()
         observer.register("h2", port=2)
-        assert first.drain(30).unseen == 0  # blocks this loop, and needs its client's word
+        assert first.drain(30).unseen == 0  # This blocks the loop until the client confirms.
         assert [instance.port for instance in view.instances] == [2]
 
 
-def test_all_clients_of_a_process_share_one_thread_that_ends_with_the_last(address: str) -> None:
+def test_clients_share_a_thread_that_ends_with_the_last_client(address: str) -> None:
     before = set(client_threads())  # The thread of an earlier test may still be ending.
 
     async def run() -> None:
@@ -67,9 +72,11 @@ def test_all_clients_of_a_process_share_one_thread_that_ends_with_the_last(addre
     assert set(client_threads()) <= before
 
 
-def test_a_client_whose_loop_was_closed_under_it_deregisters(
-    address: str, observer: waypost.BlockingRegistry
+def test_client_deregisters_when_its_loop_is_closed(
+    address: str, observer: waypost.BlockingRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(loop_watchdog, "PING_INTERVAL_S", 0.05)
+
     async def forget() -> None:
         registry = await waypost.connect(address, cache_dir=None).__aenter__()
         await registry.register("h4", port=1)
@@ -80,9 +87,7 @@ def test_a_client_whose_loop_was_closed_under_it_deregisters(
     assert [next(watch).kind, next(watch).record.why] == ["up", "session ended"]
 
 
-def test_a_task_that_is_cancelled_while_it_closes_its_client_leaves_nothing_registered(
-    address: str, observer: waypost.BlockingRegistry
-) -> None:
+def test_canceled_close_still_deregisters(address: str, observer: waypost.BlockingRegistry) -> None:
     async def run() -> None:
         registry = await waypost.connect(address, cache_dir=None).__aenter__()
         await registry.register("h5", port=1)
@@ -98,7 +103,7 @@ def test_a_task_that_is_cancelled_while_it_closes_its_client_leaves_nothing_regi
     assert [next(watch).kind, next(watch).kind] == ["up", "down"]
 
 
-async def test_a_change_that_a_reader_was_cancelled_too_soon_to_take_is_still_there(
+async def test_canceled_read_of_a_watch_loses_no_change(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
     async with waypost.connect(address, cache_dir=None) as registry:
@@ -139,7 +144,7 @@ asyncio.run(main())
 """
 
 
-def test_a_forked_child_is_told_that_an_asyncio_client_is_its_parents(address: str) -> None:
+def test_inherited_asyncio_client_raises_in_a_forked_child(address: str) -> None:
     out = run_python(FORK, address)
 
     assert out == (
@@ -148,7 +153,7 @@ def test_a_forked_child_is_told_that_an_asyncio_client_is_its_parents(address: s
     )
 
 
-def test_a_program_that_never_closes_its_asyncio_client_deregisters_at_its_end(
+def test_unclosed_asyncio_client_deregisters_at_exit(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
     watch = observer.watch("h8")

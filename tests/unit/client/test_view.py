@@ -1,3 +1,5 @@
+"""Tests for the changes that a view derives from snapshots and watch events."""
+
 import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,13 +13,13 @@ def kinds(changes: list[Change]) -> list[tuple[str, str]]:
     return [(one.kind, one.record.instance.id) for one in changes]
 
 
-def seen(*records: Record, revision: int = 5, cluster: str = "c1") -> View:
+def view_of(*records: Record, revision: int = 5, cluster: str = "c1") -> View:
     view = View()
     view.replace(cluster, revision, list(records))
     return view
 
 
-def test_a_first_snapshot_is_told_as_what_is_up_in_the_order_of_revisions() -> None:
+def test_first_snapshot_is_reported_in_revision_order() -> None:
     view = View()
 
     changes = view.replace("c1", 5, [record("b", revision=4), record("a", revision=2)])
@@ -26,8 +28,8 @@ def test_a_first_snapshot_is_told_as_what_is_up_in_the_order_of_revisions() -> N
     assert (view.revision, view.source) == (5, "follower")
 
 
-def test_changes_are_told_as_they_come() -> None:
-    view = seen(record("a"))
+def test_changes_are_reported_in_order() -> None:
+    view = view_of(record("a"))
     slow = record("a", health="warning", revision=6)
 
     changes = view.apply(7, [change(6, "changed", slow), change(7, "up", record("b", revision=7))])
@@ -37,22 +39,22 @@ def test_changes_are_told_as_they_come() -> None:
 
 
 def test_already_applied_changes_are_not_reported_again() -> None:
-    view = seen(record("a"), revision=5)
+    view = view_of(record("a"), revision=5)
 
     assert view.apply(5, [change(4, "down", record("a")), change(5, "up", record("b"))]) == []
     assert set(view.records) == {("orders", "a")}
 
 
-def test_several_changes_of_one_revision_are_all_told() -> None:
-    view = seen()
+def test_all_changes_of_one_revision_are_reported() -> None:
+    view = view_of()
 
     changes = view.apply(6, [change(6, "up", record(name, revision=6)) for name in "abc"])
 
     assert kinds(changes) == [("up", "a"), ("up", "b"), ("up", "c")]
 
 
-def test_a_snapshot_after_a_gap_is_told_as_its_difference_with_what_went_last() -> None:
-    view = seen(record("a"), record("b"), record("c"))
+def test_later_snapshot_is_reported_as_a_difference() -> None:
+    view = view_of(record("a"), record("b"), record("c"))
 
     changes = view.replace(
         "c1", 9, [record("a"), record("b", port=81, revision=8), record("d", revision=7)]
@@ -63,14 +65,14 @@ def test_a_snapshot_after_a_gap_is_told_as_its_difference_with_what_went_last() 
     assert changes[-1].record.why == "no longer registered"
 
 
-def test_a_snapshot_of_what_is_known_tells_nothing() -> None:
-    view = seen(record("a", revision=2))
+def test_unchanged_snapshot_reports_nothing() -> None:
+    view = view_of(record("a", revision=2))
 
     assert view.replace("c1", 9, [record("a", revision=8)]) == []
 
 
-def test_a_node_that_lags_behind_does_not_turn_back_time() -> None:
-    view = seen(record("a"), record("b"), revision=9)
+def test_data_from_a_lagging_node_is_ignored() -> None:
+    view = view_of(record("a"), record("b"), revision=9)
 
     changes = view.replace("c1", 4, [record("a")])
     changes += view.apply(6, [change(6, "up", record("b"))])
@@ -80,15 +82,15 @@ def test_a_node_that_lags_behind_does_not_turn_back_time() -> None:
     assert (set(view.records), view.revision) == ({("orders", "b")}, 10)
 
 
-def test_it_resumes_in_the_same_cluster_and_nowhere_else() -> None:
-    view = seen(revision=7, cluster="c1")
+def test_view_resumes_only_in_the_same_cluster() -> None:
+    view = view_of(revision=7, cluster="c1")
 
     assert view.resume_at("c1") == 7
     assert view.resume_at("c2") == 0
 
 
-def test_a_registry_that_lost_its_data_takes_nobody_down_at_once() -> None:
-    view = seen(record("a"), record("b"), revision=100, cluster="c1")
+def test_data_loss_removes_no_instance_immediately() -> None:
+    view = view_of(record("a"), record("b"), revision=100, cluster="c1")
 
     changes = view.replace("c2", 1, [])
 
@@ -97,7 +99,7 @@ def test_a_registry_that_lost_its_data_takes_nobody_down_at_once() -> None:
 
 
 def test_instance_that_returns_after_data_loss_causes_no_change() -> None:
-    view = seen(record("a"), record("b"), revision=100, cluster="c1")
+    view = view_of(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a", revision=1)])
 
     changes = view.apply(2, [change(2, "up", record("b", revision=2))])
@@ -108,7 +110,7 @@ def test_instance_that_returns_after_data_loss_causes_no_change() -> None:
 
 
 def test_instance_that_does_not_return_in_time_is_reported_down() -> None:
-    view = seen(record("a"), record("b"), revision=100, cluster="c1")
+    view = view_of(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a")])
 
     assert kinds(view.lapse()) == [("down", "b")]
@@ -116,7 +118,7 @@ def test_instance_that_does_not_return_in_time_is_reported_down() -> None:
 
 
 def test_instance_that_returns_modified_is_reported_changed() -> None:
-    view = seen(record("a"), revision=100, cluster="c1")
+    view = view_of(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
     changes = view.apply(2, [change(2, "up", record("a", port=99, revision=2))])
@@ -125,7 +127,7 @@ def test_instance_that_returns_modified_is_reported_changed() -> None:
 
 
 def test_instance_that_leaves_after_data_loss_is_reported_down_once() -> None:
-    view = seen(record("a"), revision=100, cluster="c1")
+    view = view_of(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
     changes = view.apply(3, [change(2, "up", record("a")), change(3, "down", record("a"))])
@@ -144,7 +146,7 @@ def test_disk_cache_is_loaded_only_into_an_empty_view() -> None:
     assert set(view.records) == {("orders", "a")}
 
 
-def test_the_registry_corrects_what_was_on_disk() -> None:
+def test_snapshot_replaces_data_from_disk() -> None:
     view = View()
     view.load("c1", [record("a"), record("b")], "disk")
 
@@ -154,8 +156,8 @@ def test_the_registry_corrects_what_was_on_disk() -> None:
     assert view.source == "follower"
 
 
-def test_a_lost_watch_is_served_from_cache_and_what_is_on_disk_stays_that() -> None:
-    live, stored, empty = seen(record("a")), View(), View()
+def test_disconnect_changes_only_a_live_source_to_cache() -> None:
+    live, stored, empty = view_of(record("a")), View(), View()
     stored.load("c1", [record("a")], "disk")
 
     for view in (live, stored, empty):
@@ -164,8 +166,8 @@ def test_a_lost_watch_is_served_from_cache_and_what_is_on_disk_stays_that() -> N
     assert (live.source, stored.source, empty.source) == ("cache", "disk", None)
 
 
-class Registry:
-    """What happens at a registry: a log of changes, from which any reader can be served."""
+class ModelRegistry:
+    """A model of a registry: its log of changes, and its state at each revision."""
 
     def __init__(self, cluster: str) -> None:
         self.cluster = cluster
@@ -176,12 +178,12 @@ class Registry:
     def revision(self) -> int:
         return len(self.log)
 
-    def happen(self, instance_id: str, port: int) -> None:
+    def mutate(self, instance_id: str, port: int) -> None:
         revision = self.revision + 1
         state = dict(self.states[-1])
         before = state.get(instance_id)
         if port and before is not None and before.instance.port == port + 1:
-            return  # what changes nothing is told to nobody
+            return  # A registry reports no change for an identical registration.
         if port == 0 and before is not None:
             del state[instance_id]
             self.log.append(change(revision, "down", before))
@@ -194,32 +196,31 @@ class Registry:
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_reported_changes_reproduce_the_registry_state_across_reconnects(
+def test_replaying_the_changes_reproduces_the_registry_state(
     data: st.DataObject,
 ) -> None:
-    """What the user makes of nothing but what it was told is the registry's state in the end."""
-    registry = Registry("c1")
+    registry = ModelRegistry("c1")
     view = View()
-    users: dict[str, Record] = {}
+    replayed: dict[str, Record] = {}
     last_revision = 0
 
     def receive(changes: list[Change]) -> None:
         nonlocal last_revision
         for one in changes:
             name = one.record.instance.id
-            assert (one.kind == "up") == (name not in users)
+            assert (one.kind == "up") == (name not in replayed)
             assert last_revision <= one.revision
             last_revision = one.revision
             if one.kind == "down":
-                del users[name]
+                del replayed[name]
             else:
-                assert users.get(name) != one.record
-                users[name] = one.record
+                assert replayed.get(name) != one.record
+                replayed[name] = one.record
 
     for _ in range(data.draw(st.integers(1, 12))):
         for _ in range(data.draw(st.integers(0, 4))):
-            registry.happen(data.draw(st.sampled_from("abc")), data.draw(st.integers(0, 2)))
-        at = data.draw(st.integers(0, registry.revision))  # a node that may lag behind
+            registry.mutate(data.draw(st.sampled_from("abc")), data.draw(st.integers(0, 2)))
+        at = data.draw(st.integers(0, registry.revision))  # The node may lag behind.
         match data.draw(st.sampled_from(["snapshot", "resume", "restart", "bookmark", "lost"])):
             case "snapshot":
                 receive(view.replace(registry.cluster, at, list(registry.states[at].values())))
@@ -231,7 +232,7 @@ def test_reported_changes_reproduce_the_registry_state_across_reconnects(
                     overlap = max(0, since - data.draw(st.integers(0, 2)))
                     receive(view.apply(at, registry.log[overlap:at]))
             case "restart":
-                registry = Registry(f"c{data.draw(st.integers(2, 9))}x{registry.cluster}")
+                registry = ModelRegistry(f"c{data.draw(st.integers(2, 9))}x{registry.cluster}")
                 last_revision = 0
                 receive(view.replace(registry.cluster, 0, []))
                 last_revision = 0
@@ -244,14 +245,14 @@ def test_reported_changes_reproduce_the_registry_state_across_reconnects(
     receive(view.replace(registry.cluster, end, list(registry.states[end].values())))
     receive(view.lapse())
 
-    assert {name: one.instance for name, one in users.items()} == {
+    assert {name: one.instance for name, one in replayed.items()} == {
         name: one.instance for name, one in registry.states[end].items()
     }
     assert {key[1]: one for key, one in view.records.items()} == registry.states[end]
 
 
-def test_a_change_that_is_told_otherwise_keeps_all_but_its_kind() -> None:
-    view = seen(record("a"), revision=5)
-    again = change(6, "up", record("a", port=99, revision=6))
+def test_up_for_a_known_instance_is_reported_as_changed() -> None:
+    view = view_of(record("a"), revision=5)
+    duplicate = change(6, "up", record("a", port=99, revision=6))
 
-    assert view.apply(6, [again]) == [msgspec.structs.replace(again, kind="changed")]
+    assert view.apply(6, [duplicate]) == [msgspec.structs.replace(duplicate, kind="changed")]

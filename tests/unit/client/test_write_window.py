@@ -1,3 +1,5 @@
+"""Tests for batching commands, and for the limit on batches in flight."""
+
 from itertools import count
 
 import msgspec
@@ -12,124 +14,123 @@ from waypost._server.catalog.state import Catalog
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 
-def writes() -> WriteWindow[int]:
+def new_window() -> WriteWindow[int]:
     numbers = count(1)
     return WriteWindow(lambda: next(numbers))
 
 
-def put(into: WriteWindow[int], tokens: int) -> None:
-    for token in range(tokens):
-        into.put(msgspec.msgpack.encode(token), token)
+def put(window: WriteWindow[int], size: int) -> None:
+    for tag in range(size):
+        window.put(msgspec.msgpack.encode(tag), tag)
 
 
 def test_queued_commands_are_sent_in_order_in_one_batch() -> None:
-    made = writes()
-    put(made, 3)
+    window = new_window()
+    put(window, 3)
 
-    (batch,) = made.take()
+    (batch,) = window.take()
 
     assert msgspec.msgpack.decode(batch.body) == [0, 1, 2]
     assert batch.tags == [0, 1, 2]
-    assert made.take() == []
-    assert made.in_flight == [batch]
+    assert window.take() == []
+    assert window.in_flight == [batch]
 
 
-def test_a_batch_keeps_its_id_until_it_is_answered() -> None:
-    made = writes()
-    put(made, 1)
-    (first,) = made.take()
-    put(made, 1)
-    (second,) = made.take()
+def test_batch_stays_in_flight_until_it_completes() -> None:
+    window = new_window()
+    put(window, 1)
+    (first,) = window.take()
+    put(window, 1)
+    (second,) = window.take()
 
-    assert made.find(first.id) is first
-    made.completed(first)
+    assert window.find(first.id) is first
+    window.completed(first)
 
-    assert made.find(first.id) is None
-    assert made.in_flight == [second]
+    assert window.find(first.id) is None
+    assert window.in_flight == [second]
     assert second.id > first.id
 
 
 def test_oversized_batch_is_split_into_several_frames() -> None:
-    made = writes()
-    for token in range(4):
-        made.put(b"\xc4" + bytes(300_000), token)
+    window = new_window()
+    for tag in range(4):
+        window.put(b"\xc4" + bytes(300_000), tag)
 
-    batches = made.take()
+    batches = window.take()
 
     assert [len(batch.tags) for batch in batches] == [3, 1]
     assert all(len(batch.body) <= REQUEST_BYTES_MAX for batch in batches)
 
-    put(made, COMMANDS_PER_WRITE_MAX + 5)
-    sizes = [len(batch.tags) for batch in made.take()]
+    put(window, COMMANDS_PER_WRITE_MAX + 5)
+    sizes = [len(batch.tags) for batch in window.take()]
     assert sizes == [COMMANDS_PER_WRITE_MAX, 5]
 
 
 def test_batch_is_limited_by_the_cost_of_its_commands() -> None:
-    made = writes()
+    window = new_window()
     for tag in range(3):
-        made.put(b"\xc0", tag, COMMANDS_PER_WRITE_MAX // 2)
+        window.put(b"\xc0", tag, COMMANDS_PER_WRITE_MAX // 2)
 
-    assert [batch.tags for batch in made.take()] == [[0, 1], [2]]
+    assert [batch.tags for batch in window.take()] == [[0, 1], [2]]
 
 
-def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -> None:
-    made = writes()
+def test_full_window_queues_commands_into_one_batch() -> None:
+    window = new_window()
     for _ in range(WRITES_PER_CLIENT + 5):
-        put(made, 1)
-        made.take()
-    assert len(made) == WRITES_PER_CLIENT
+        put(window, 1)
+        window.take()
+    assert len(window) == WRITES_PER_CLIENT
 
-    first, second, *_ = made.in_flight
-    made.completed(second)
-    assert made.take() == [], "the first may still have to be sent again"
-    made.completed(first)
-    (batch,) = made.take()
+    first, second, *_ = window.in_flight
+    window.completed(second)
+    assert window.take() == [], "the first may still have to be sent again"
+    window.completed(first)
+    (batch,) = window.take()
 
     assert len(batch.tags) == 5
 
 
 def test_abandoned_writes_are_dropped_and_free_the_window() -> None:
-    made = writes()
+    window = new_window()
     for _ in range(WRITES_PER_CLIENT + 1):
-        put(made, 1)
-        made.take()
+        put(window, 1)
+        window.take()
 
-    made.forget(lambda token: False)
+    window.forget(lambda tag: False)
 
-    assert len(made) == 0
-    assert made.tags == []
-    put(made, 1)
-    assert len(made.take()) == 1
+    assert len(window) == 0
+    assert window.tags == []
+    put(window, 1)
+    assert len(window.take()) == 1
 
 
-def test_a_batch_is_wanted_as_long_as_any_of_its_commands_is() -> None:
-    made = writes()
-    put(made, 2)
-    (batch,) = made.take()
+def test_batch_is_retained_while_any_command_is_awaited() -> None:
+    window = new_window()
+    put(window, 2)
+    (batch,) = window.take()
 
-    made.forget(lambda token: token == 1)
+    window.forget(lambda tag: tag == 1)
 
-    assert made.in_flight == [batch]
+    assert window.in_flight == [batch]
 
 
 @given(st.data())
-def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
+def test_batch_is_applied_once_despite_loss_and_reordering(
     data: st.DataObject,
 ) -> None:
-    """Whatever is lost, repeated or overtaken, each batch is carried out at most once, and in the
-    end exactly once: here against the catalog's own memory of writes."""
-    made, catalog = writes(), Catalog()
-    carried_out: dict[int, int] = {}
-    on_its_way: list[WriteBatch[int]] = []
+    """The window must fit into the catalog's deduplication table."""
+    window, catalog = new_window(), Catalog()
+    applied_counts: dict[int, int] = {}
+    in_transit: list[WriteBatch[int]] = []
 
-    def carry_out(batch: WriteBatch[int]) -> None:
-        commands: list[Command] = [Detach("nobody")] * len(batch.tags)
+    def apply_batch(batch: WriteBatch[int]) -> None:
+        commands: list[Command] = [Detach("unknown")] * len(batch.tags)
         origin = Origin("c", batch.id)
         applied = apply_entry(catalog, catalog.revision + 1, LogBatch(1, [commands], [origin]))
         assert len(applied.outcomes[0]) == len(batch.tags)
         if not applied.repeated:
-            carried_out[batch.id] = carried_out.get(batch.id, 0) + 1
-        elif made.find(batch.id) is batch:
+            applied_counts[batch.id] = applied_counts.get(batch.id, 0) + 1
+        elif window.find(batch.id) is batch:
             assert {
                 outcome.code for outcome in applied.outcomes[0] if isinstance(outcome, Refused)
             } == {"unknown-session"}
@@ -138,26 +139,26 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
     steps = st.sampled_from(["put", "arrive", "lose", "respond", "again"])
     for step in data.draw(st.lists(steps, max_size=80)):
         if step == "put":
-            put(made, data.draw(sizes))
-            on_its_way += made.take()
-        elif step == "arrive" and on_its_way:
-            at = data.draw(st.integers(0, len(on_its_way) - 1))
-            carry_out(on_its_way.pop(at))  # and its answer is lost
-        elif step == "lose" and on_its_way:
-            on_its_way.pop(data.draw(st.integers(0, len(on_its_way) - 1)))
-        elif step == "respond" and on_its_way:
-            batch = on_its_way.pop(data.draw(st.integers(0, len(on_its_way) - 1)))
-            if made.find(batch.id) is batch:
-                carry_out(batch)
-                made.completed(batch)
-                on_its_way += made.take()
+            put(window, data.draw(sizes))
+            in_transit += window.take()
+        elif step == "arrive" and in_transit:
+            at = data.draw(st.integers(0, len(in_transit) - 1))
+            apply_batch(in_transit.pop(at))  # The response is lost.
+        elif step == "lose" and in_transit:
+            in_transit.pop(data.draw(st.integers(0, len(in_transit) - 1)))
+        elif step == "respond" and in_transit:
+            batch = in_transit.pop(data.draw(st.integers(0, len(in_transit) - 1)))
+            if window.find(batch.id) is batch:
+                apply_batch(batch)
+                window.completed(batch)
+                in_transit += window.take()
         elif step == "again":
-            on_its_way += made.in_flight
+            in_transit += window.in_flight
 
-    while made.in_flight:
-        for batch in made.in_flight:
-            carry_out(batch)
-            made.completed(batch)
-        made.take()
-    assert set(carried_out.values()) <= {1}
-    assert made.tags == []
+    while window.in_flight:
+        for batch in window.in_flight:
+            apply_batch(batch)
+            window.completed(batch)
+        window.take()
+    assert set(applied_counts.values()) <= {1}
+    assert window.tags == []
