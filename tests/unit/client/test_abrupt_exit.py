@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import waypost
+from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from tests.unit.server.api.mounted import mounted
 from waypost._client import service_cache
 from waypost._client.service_cache import ServiceCache
 
@@ -39,9 +39,9 @@ async def run_and_exit(statement: str, address: str, folder: Path) -> None:
 
 @pytest.mark.parametrize("name", [*CALLS, *LOOKUPS])
 async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> None:
-    async with mounted() as node, replicas(count=1) as servers:
-        await node.register("orders", "o", host="127.0.0.1", port=servers.ports[0])
-        address = str(node.server.native_address)
+    async with running_server() as server, replicas(count=1) as servers:
+        await server.register("orders", "o", host="127.0.0.1", port=servers.ports[0])
+        address = str(server.native_address)
 
         await run_and_exit((CALLS | LOOKUPS)[name], address, tmp_path)
 
@@ -49,7 +49,7 @@ async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> Non
         assert recalled is not None
         assert [record.instance.id for record in recalled[0].records] == ["o"]
         if name in CALLS:
-            store = node.server.features.traffic.store
+            store = server.features.traffic.store
             await wait_until(
                 lambda: [counts.requests for *_, counts in store.own_counts()] == [1],
                 "the call is counted",
@@ -57,13 +57,13 @@ async def test_first_use_is_cached_and_counted(name: str, tmp_path: Path) -> Non
 
 
 async def test_every_attempt_of_the_first_call_is_counted(tmp_path: Path) -> None:
-    async with mounted() as node, replicas("503", count=2) as servers:
+    async with running_server() as server, replicas("503", count=2) as servers:
         for port in servers.ports:
-            await node.register("orders", f"o{port}", host="127.0.0.1", port=port)
+            await server.register("orders", f"o{port}", host="127.0.0.1", port=port)
 
-        await run_and_exit(CALLS["httpx async"], str(node.server.native_address), tmp_path)
+        await run_and_exit(CALLS["httpx async"], str(server.native_address), tmp_path)
 
-        store = node.server.features.traffic.store
+        store = server.features.traffic.store
         await wait_until(
             lambda: [(c.requests, c.errors) for *_, c in store.own_counts()] == [(2, 1)],
             "both attempts are counted",
@@ -71,9 +71,9 @@ async def test_every_attempt_of_the_first_call_is_counted(tmp_path: Path) -> Non
 
 
 async def test_later_calls_send_no_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with mounted() as node:
-        await node.register("orders", "o", host="127.0.0.1")
-        async with waypost.connect(str(node.server.native_address), cache_dir=None) as registry:
+    async with running_server() as server:
+        await server.register("orders", "o", host="127.0.0.1")
+        async with waypost.connect(str(server.native_address), cache_dir=None) as registry:
             reports: list[None] = []
             monkeypatch.setattr(registry._core.traffic, "report_now", lambda: reports.append(None))
             for _ in range(10):
@@ -88,9 +88,9 @@ async def test_hung_disk_does_not_block_the_first_use(
 ) -> None:
     disk_responds = threading.Event()
     monkeypatch.setattr(service_cache.ServiceCache, "_write", lambda *_: disk_responds.wait())
-    async with mounted() as node:
-        await node.register("orders", "o", host="127.0.0.1")
-        async with waypost.connect(str(node.server.native_address), cache_dir=tmp_path) as registry:
+    async with running_server() as server:
+        await server.register("orders", "o", host="127.0.0.1")
+        async with waypost.connect(str(server.native_address), cache_dir=tmp_path) as registry:
             try:
                 await (orders := registry.service("orders")).ready()
                 assert orders.pick().id == "o"

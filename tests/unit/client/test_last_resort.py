@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 import waypost
+from tests.support.name_server import NameServer
 from tests.support.waiting import poll_until, wait_until
-from tests.unit.server.transport.test_host_names import NameServer
 from waypost import testing
 from waypost._client import last_resort
 from waypost._client.registry import core_of
@@ -149,7 +149,7 @@ async def test_slow_name_lookup_does_not_make_an_expired_instance_look_dead(
         )
         assert stock.pick().id == "s-1"
     finally:
-        names.go_on.set()
+        names.unblock.set()
 
     harness.listener.close()
     await wait_until(lambda: not stock.instances, "the instance is dropped")

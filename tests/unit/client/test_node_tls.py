@@ -15,15 +15,14 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tests.support.nodes import LocalServer, server_config
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._client.node_tls import SlowHandshake, connect_to_node
 from waypost._protocol import certificates
 from waypost._protocol.certificates import node_certificate, registry_key
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import token_of
-from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Unavailable
@@ -179,7 +178,7 @@ async def test_eavesdropper_cannot_read_the_token_or_replay_tls(
     config = NodeConfig(data_dir=str(tmp_path / "a"), secret_file=str(tmp_path / "secret"))
     received, sent = bytearray(), bytearray()
 
-    node = Server(ServerConfig(node=config, native_port=0, http_port=None))
+    node = LocalServer(server_config(config, http_port=None))
     await node.start()
     token = operator_token(node.node.operator_keys[0])
 

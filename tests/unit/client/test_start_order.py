@@ -2,15 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 import waypost
+from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
 from waypost.model import Change
 
@@ -19,15 +16,6 @@ from waypost.model import Change
 def port() -> int:
     """Return the port of a registry that has not started yet."""
     return free_port()
-
-
-@contextmanager
-def started(port: int) -> Iterator[ServerThread]:
-    thread = ServerThread(ServerConfig(native_port=port, http_port=None)).start()
-    try:
-        yield thread
-    finally:
-        thread.stop()
 
 
 def first_change(port: int, service: str) -> Change:
@@ -46,7 +34,7 @@ async def test_asyncio_provider_can_start_before_the_registry(
             assert registration.state == "pending"
             await registration.update(zone="a", checks=[waypost.Check(tcp="127.1.0.1:9")])
             await registration.set_health("warning", "the cache is cold")
-            with started(port):
+            with server_in_thread(native_port=port, http_port=None):
                 received = await asyncio.to_thread(first_change, port, "orders")
                 assert received.record.instance == registration.instance
                 assert (received.record.instance.host, received.record.instance.zone) == (
@@ -68,7 +56,7 @@ def test_blocking_provider_can_start_before_the_registry(
         registry.register("orders", port=8080) as registration,
     ):
         assert registration.state == "pending"
-        with started(port):
+        with server_in_thread(native_port=port, http_port=None):
             assert first_change(port, "orders").record.instance == registration.instance
 
 
@@ -78,7 +66,7 @@ def test_service_provider_can_start_before_the_registry(
     with (
         waypost.ServiceRegistry(f"127.0.0.1:{port}") as registry,
         waypost.ServiceProvider("orders", "http://127.1.0.1:8080", registry),
-        started(port),
+        server_in_thread(native_port=port, http_port=None),
     ):
         assert first_change(port, "orders").record.instance.host == "127.1.0.1"
 
@@ -91,7 +79,7 @@ async def test_register_with_wait_succeeds_when_the_registry_starts_late(
         with pytest.raises(Unavailable):
             await registry.status()  # The first connection attempts have now failed.
         assert not registering.done()
-        with started(port):
+        with server_in_thread(native_port=port, http_port=None):
             assert (await registering).state == "registered"
 
 
@@ -106,7 +94,7 @@ def test_register_that_times_out_raises_and_is_not_retried_later(port: int) -> N
             )  # A permanent registration waits, as its program may exit next.
         with pytest.raises(Invalid, match="wait"):
             registry.register("orders", port=2, wait=-1)
-        with started(port):
+        with server_in_thread(native_port=port, http_port=None):
             registry.register("orders", port=3, wait=60)
             assert [i.port for i in registry.resolve("orders").instances] == [3]
 
@@ -127,6 +115,6 @@ def test_consumer_raises_unavailable_until_the_registry_starts(
         orders = registry.service("orders")
         with pytest.raises(Unavailable, match="connection refused"):
             orders.pick()
-        with started(port):
+        with server_in_thread(native_port=port, http_port=None):
             registry.register("orders", port=1, wait=60)
             assert orders.pick().port == 1

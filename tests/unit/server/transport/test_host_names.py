@@ -2,13 +2,12 @@
 
 import asyncio
 import socket
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.support.name_server import NameServer
 from waypost._client import host_names
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._client.host_names import THREADS_MAX, HostNames
@@ -24,26 +23,6 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest, encode
-
-
-class NameServer:
-    """A fake for libc's resolver. Names that start with "slow" block until ``unblock`` is set."""
-
-    def __init__(self) -> None:
-        self.requests: list[str] = []
-        self.unblock = threading.Event()
-        self.error = 0
-        self.address = "127.0.0.1"
-
-    def getaddrinfo(self, host: str, port: object, **_: object) -> list[Any]:
-        self.requests.append(host)
-        if host.startswith("slow"):
-            self.unblock.wait()
-        if host.endswith("missing"):
-            raise socket.gaierror(-2, "Name or service not known")
-        if self.error:
-            raise socket.gaierror(self.error, "Lookup failed")
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (self.address, port))] * 2
 
 
 @pytest.fixture
