@@ -6,7 +6,7 @@ from functools import partial
 from statistics import median
 
 from benchmarks.balancing.rivals import LeastRequest, PeakEwma, Prequal
-from benchmarks.balancing.world import Ours, Setting, World, unequal, with_antagonists
+from benchmarks.balancing.simulation import Ours, Setting, Simulation, unequal, with_antagonists
 
 SETTINGS = {
     f"antagonists, load {load}": Setting(100, load, 0.080, with_antagonists)
@@ -28,14 +28,14 @@ POLICIES = {
 
 
 def p99_ms(setting: str, policy: str, seed: int) -> float:
-    took = World(SETTINGS[setting], seed).run(POLICIES[policy])
+    took = Simulation(SETTINGS[setting], seed).run(POLICIES[policy])
     return 1000 * took[int(0.99 * len(took))]
 
 
 def rejected_percent(setting: str, policy: str, seed: int) -> float:
-    world = World(SHEDDING[setting], seed)
-    accepted = len(world.run(POLICIES[policy]))
-    return 100 * world.rejected / (world.rejected + accepted)
+    simulation = Simulation(SHEDDING[setting], seed)
+    accepted = len(simulation.run(POLICIES[policy]))
+    return 100 * simulation.rejected / (simulation.rejected + accepted)
 
 
 def main() -> None:

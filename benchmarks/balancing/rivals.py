@@ -6,19 +6,19 @@ from math import exp
 from operator import attrgetter
 from statistics import median
 
-from benchmarks.balancing.world import World
+from benchmarks.balancing.simulation import Simulation
 from waypost._balance import Outcome
 
 
 class LeastRequest:
     """Envoy's policy: sample two servers, and pick the server with fewer requests in flight."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._open = [0] * len(world.servers)
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._open = [0] * len(simulation.servers)
 
     def _pick(self) -> int:
-        sampled = self._world.rng.choices(range(len(self._open)), k=2)
+        sampled = self._simulation.rng.choices(range(len(self._open)), k=2)
         return min(sampled, key=self._open.__getitem__)
 
     def begin(self) -> int:
@@ -32,22 +32,22 @@ class LeastRequest:
 class PeakEwma(LeastRequest):
     """The peak EWMA policy of Finagle and Linkerd, with a time constant of ten seconds."""
 
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
+    def __init__(self, simulation: Simulation) -> None:
+        super().__init__(simulation)
         self._seen = [(0.030, 0.0)] * len(self._open)
 
     def _cost(self, number: int) -> float:
         cost, at = self._seen[number]
-        return cost * exp((at - self._world.now) / 10) * (self._open[number] + 1)
+        return cost * exp((at - self._simulation.now) / 10) * (self._open[number] + 1)
 
     def _pick(self) -> int:
-        return min(self._world.rng.sample(range(len(self._open)), 2), key=self._cost)
+        return min(self._simulation.rng.sample(range(len(self._open)), 2), key=self._cost)
 
     def end(self, number: int, took_s: float, outcome: Outcome) -> None:
         super().end(number, took_s, outcome)
         cost, at = self._seen[number]
-        decay = exp((at - self._world.now) / 10)
-        self._seen[number] = max(took_s, cost * decay + took_s * (1 - decay)), self._world.now
+        decay = exp((at - self._simulation.now) / 10)
+        self._seen[number] = max(took_s, cost * decay + took_s * (1 - decay)), self._simulation.now
 
 
 @dataclass(slots=True)
@@ -65,8 +65,8 @@ class Prequal:
     Probes take no time in this simulation.
     """
 
-    def __init__(self, world: World) -> None:
-        self._world, count = world, len(world.servers)
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation, count = simulation, len(simulation.servers)
         self._size = min(16, count // 3)
         self._reuse = max(1.0, 2 / ((1 - self._size / count) * 3 - 1))
         self._probes: dict[int, Probe] = {}
@@ -74,17 +74,19 @@ class Prequal:
         self._drops_oldest = False
 
     def begin(self) -> int:
-        world = self._world
-        probes = self._probes = {n: p for n, p in self._probes.items() if world.now - p.at < 1}
-        number = world.rng.randrange(len(world.servers)) if len(probes) < 2 else self._choose()
-        for each in world.rng.sample(range(len(world.servers)), 3):
-            server = world.servers[each]
+        simulation = self._simulation
+        probes = self._probes = {n: p for n, p in self._probes.items() if simulation.now - p.at < 1}
+        number = (
+            simulation.rng.randrange(len(simulation.servers)) if len(probes) < 2 else self._choose()
+        )
+        for each in simulation.rng.sample(range(len(simulation.servers)), 3):
+            server = simulation.servers[each]
             times = server.recent.get(server.open)
             if not times and server.recent:
                 times = server.recent[min(server.recent, key=lambda n: abs(n - server.open))]
-            uses = int(self._reuse + world.rng.random())
+            uses = int(self._reuse + simulation.rng.random())
             probes.pop(each, None)
-            probes[each] = Probe(each, server.open, median(times or [0]), world.now, uses)
+            probes[each] = Probe(each, server.open, median(times or [0]), simulation.now, uses)
             self._seen.append(server.open)
         while len(probes) > self._size:
             del probes[next(iter(probes))]

@@ -37,8 +37,8 @@ class Instance:
         self.waiting: deque[tuple[ServicePool, TrackedEndpoint, int]] = deque()
 
 
-class World:
-    """A service under load."""
+class SimulatedService:
+    """The instances of one service, and the consumers that call them."""
 
     def __init__(
         self, policy: str, instances: dict[str, Instance], *, consumers: int, seed: int
@@ -64,7 +64,7 @@ class World:
             pool.replace(self._records)
 
     def run(self, seconds: float, *, calls_per_s: float) -> None:
-        """Go on for so long with so many calls."""
+        """Advance the virtual time while calls arrive at the given rate."""
         end_ns = self.now_ns + int(seconds * SECOND)
         arrival_ns = self.now_ns
         while True:
@@ -75,19 +75,19 @@ class World:
             self._call()
 
     def shares(self, since_s: float = 0) -> dict[str, float]:
-        """What part of the calls that were answered since then went to each."""
+        """Return each instance's share of the completed calls that began after ``since_s``."""
         completed = Counter(c.instance for c in self.calls if c.at_ns >= since_s * SECOND)
         return {name: completed[name] / completed.total() for name in self.instances}
 
     def _run_events(self, until_ns: int) -> None:
         while self._events and self._events[0][0] <= until_ns:
-            self.now_ns, _, happen = heappop(self._events)
-            happen()
+            self.now_ns, _, action = heappop(self._events)
+            action()
         self.now_ns = until_ns
 
-    def _after(self, delay_ns: float, happen: Callable[[], None]) -> None:
+    def _after(self, delay_ns: float, action: Callable[[], None]) -> None:
         self._events_count += 1
-        heappush(self._events, (self.now_ns + int(delay_ns), self._events_count, happen))
+        heappush(self._events, (self.now_ns + int(delay_ns), self._events_count, action))
 
     def _call(self) -> None:
         pool = self._pools[int(self._rng.random() * len(self._pools))]
@@ -125,28 +125,28 @@ class World:
 
 
 def main() -> None:
-    """Print p50, p99 and failures of three services under three policies: least to most of 5."""
-    for service in ("all alike", "half of them three times as slow", "one fails within 1 ms"):
+    """Print the range of p50, p99 and failure rate over five seeds, for each case and policy."""
+    for case in ("all alike", "half of them three times as slow", "one fails within 1 ms"):
         for policy in ("random", "round_robin", "least_response_time"):
             p50s: list[float] = []
             p99s: list[float] = []
             failed: list[float] = []
             for seed in range(1, 6):
-                world = World(
+                service = SimulatedService(
                     policy, {f"i{i:02}": Instance() for i in range(20)}, consumers=20, seed=seed
                 )
-                for i, instance in enumerate(world.instances.values()):
-                    if service.startswith("half"):
+                for i, instance in enumerate(service.instances.values()):
+                    if case.startswith("half"):
                         instance.work_ns *= 1.5 if i % 2 else 0.5
-                    instance.is_failing = service.startswith("one") and i == 0
-                world.run(40, calls_per_s=0.7 * 20 * 4 / 0.050)
-                calls = [call for call in world.calls if call.at_ns > 10 * SECOND]
+                    instance.is_failing = case.startswith("one") and i == 0
+                service.run(40, calls_per_s=0.7 * 20 * 4 / 0.050)
+                calls = [call for call in service.calls if call.at_ns > 10 * SECOND]
                 responses = sorted(call.elapsed_ns / 1e6 for call in calls if call.ok)
                 p50s.append(responses[len(responses) // 2])
                 p99s.append(responses[len(responses) * 99 // 100])
                 failed.append(100 * (1 - len(responses) / len(calls)))
             print(
-                f"{service:<33} {policy:<20} p50 {min(p50s):4.0f} to {max(p50s):4.0f} ms"
+                f"{case:<33} {policy:<20} p50 {min(p50s):4.0f} to {max(p50s):4.0f} ms"
                 f"  p99 {min(p99s):4.0f} to {max(p99s):4.0f} ms"
                 f"  failed {min(failed):.2f} to {max(failed):.2f} %"
             )

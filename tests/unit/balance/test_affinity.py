@@ -42,7 +42,7 @@ def replicas(count: int, version: str = "") -> list[Record]:
     return [record(f"{version}{i}", version=version) for i in range(count)]
 
 
-def test_the_mapping_is_the_same_in_every_process_and_release() -> None:
+def test_key_mapping_is_stable_across_releases() -> None:
     """A change of the hash would move all keys while consumers are being upgraded."""
     keys = ["alice", "bob", "carol", "dave", "érin", b"\xff", 0, 7]
     rule = RoutingRule({"a": 50, "b": 50})
@@ -63,14 +63,14 @@ def test_the_mapping_is_the_same_in_every_process_and_release() -> None:
 
 def test_zones_do_not_move_keys() -> None:
     records = [record(str(i), zone="ab"[i % 2]) for i in range(6)]
-    here, there = Consumer(records, zone="a"), Consumer(records, zone="b")
+    first, second = Consumer(records, zone="a"), Consumer(records, zone="b")
 
-    assert [here.call(key) for key in range(60)] == [there.call(key) for key in range(60)]
-    assert {here.call(None) for _ in range(60)} == {"0", "2", "4"}
+    assert [first.call(key) for key in range(60)] == [second.call(key) for key in range(60)]
+    assert {first.call(None) for _ in range(60)} == {"0", "2", "4"}
 
 
 @pytest.mark.parametrize("count", [16, 100])
-def test_a_new_replica_takes_only_its_own_keys(count: int) -> None:
+def test_new_replica_takes_only_its_own_keys(count: int) -> None:
     before, after = Consumer(replicas(count)).homes(), Consumer(replicas(count + 1)).homes()
     moved = [new for old, new in zip(before, after, strict=True) if old != new]
 
@@ -85,7 +85,7 @@ def test_keys_follow_the_weights() -> None:
     assert homes == pytest.approx({"a": 300, "b": 1_500, "mean": 900}, rel=0.12)
 
 
-def test_a_pick_hashes_only_a_few_instances_of_a_large_pool(
+def test_pick_in_large_pool_hashes_few_instances(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     consumer, hashed, fraction_of = Consumer(replicas(1_000)), [], affinity.fraction_of
@@ -96,7 +96,7 @@ def test_a_pick_hashes_only_a_few_instances_of_a_large_pool(
 
 
 @pytest.mark.parametrize("outcome", ["failed_before_sending", "overloaded"])
-def test_a_key_spills_to_the_instance_that_retries_use_and_returns(outcome: Outcome) -> None:
+def test_key_spills_to_its_retry_instance_and_returns(outcome: Outcome) -> None:
     consumer = Consumer(replicas(8))
     consumer.gap_ns = 1_000_000
     home = consumer.call("alice")
@@ -129,7 +129,7 @@ def test_keys_move_only_to_the_version_that_grows() -> None:
         before = homes
 
 
-def test_a_key_stays_on_its_version_when_it_spills_or_is_retried() -> None:
+def test_spilled_or_retried_key_keeps_its_version() -> None:
     consumer = Consumer([*replicas(3, "a"), *replicas(3, "b")], RoutingRule({"a": 50, "b": 50}))
     pool, calls = consumer.pool, []
     for _ in range(600):
@@ -141,7 +141,7 @@ def test_a_key_stays_on_its_version_when_it_spills_or_is_retried() -> None:
     assert len({each.instance.version for each in calls}) == 1
 
 
-def test_a_few_busy_sessions_never_spill() -> None:
+def test_few_busy_sessions_never_spill() -> None:
     consumer = Consumer(replicas(16))
     consumer.gap_ns = 1_000_000
 
@@ -149,7 +149,7 @@ def test_a_few_busy_sessions_never_spill() -> None:
 
 
 @pytest.mark.parametrize(("gap_ns", "spills"), [(SECOND, False), (1_000_000, True)])
-def test_a_popular_key_spills_only_from_a_busy_consumer(gap_ns: int, spills: bool) -> None:
+def test_popular_key_spills_only_from_a_busy_consumer(gap_ns: int, spills: bool) -> None:
     consumer = Consumer(replicas(16))
     consumer.gap_ns = gap_ns
     calls = [(consumer.call("popular"), consumer.call(key))[0] for key in range(500)]
@@ -164,14 +164,14 @@ def test_calls_without_a_key_are_balanced_normally(key: object) -> None:
     assert len({consumer.call(key) for _ in range(50)}) == 4
 
 
-def test_a_pick_by_key_is_not_explained_by_an_earlier_comparison() -> None:
+def test_pick_by_key_reports_no_comparison() -> None:
     pool = Consumer(replicas(2)).pool
 
     assert pool.explain(pool.pick()).compared
     assert not pool.explain(pool.pick("alice")).compared
 
 
-def test_a_key_requires_the_affinity_policy() -> None:
+def test_key_requires_the_affinity_policy() -> None:
     with pytest.raises(Invalid, match="policy='affinity'"):
         ServicePool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
 

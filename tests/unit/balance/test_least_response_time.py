@@ -1,3 +1,5 @@
+"""Tests for the least-response-time policy."""
+
 from collections import Counter
 from itertools import cycle
 from random import Random
@@ -11,23 +13,23 @@ from waypost._balance import ServicePool
 
 
 def every_pair(n: int) -> list[float]:
-    """One draw for each ordered pair of distinct instances."""
+    """Return random numbers that select each ordered pair of instances once."""
     pairs = n * (n - 1)
     return [(k + 0.5) / pairs for k in range(pairs)]
 
 
-def pool_of(n: int, rolls: list[float]) -> ServicePool:
-    pool = ServicePool("least_response_time", random=cycle(rolls).__next__, clock=lambda: 0)
+def pool_of(n: int, draws: list[float]) -> ServicePool:
+    pool = ServicePool("least_response_time", random=cycle(draws).__next__, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(n)])
     return pool
 
 
 @given(
-    seen=st.lists(st.tuples(st.integers(0, 30), st.integers(0, 50)), min_size=2, max_size=2),
+    states=st.lists(st.tuples(st.integers(0, 30), st.integers(0, 50)), min_size=2, max_size=2),
 )
-def test_the_worse_of_two_is_never_picked(seen: list[tuple[int, int]]) -> None:
+def test_worse_of_two_instances_is_never_picked(states: list[tuple[int, int]]) -> None:
     pool = pool_of(2, every_pair(2))
-    for endpoint, (slowness, in_flight) in zip(pool.endpoints, seen, strict=True):
+    for endpoint, (slowness, in_flight) in zip(pool.endpoints, states, strict=True):
         endpoint.cost = 1.5**slowness
         for _ in range(in_flight):
             pool.start(endpoint)
@@ -51,9 +53,9 @@ def test_ties_are_spread_evenly(n: int) -> None:
     assert picks == {endpoint.id: n - 1 for endpoint in pool.endpoints}
 
 
-def test_a_single_one_is_picked() -> None:
-    for roll in (0.0, 0.5, 1 - 2**-53):
-        pool = pool_of(1, [roll])
+def test_only_instance_is_picked() -> None:
+    for draw in (0.0, 0.5, 1 - 2**-53):
+        pool = pool_of(1, [draw])
 
         assert pool.pick().id == "i00"
 
@@ -68,7 +70,7 @@ def test_fastest_instance_gets_at_most_twice_its_fair_share() -> None:
     assert 950 < picks["i07"] < 1_050
 
 
-def test_an_open_call_counts_as_much_as_the_time_it_takes() -> None:
+def test_calls_in_flight_multiply_the_cost() -> None:
     pool = pool_of(2, every_pair(2))
     a, b = pool.endpoints
     b.cost = 2.5 * a.cost
@@ -82,7 +84,7 @@ def test_an_open_call_counts_as_much_as_the_time_it_takes() -> None:
     assert picked == ["i00", "i00", "i01", "i00"]
 
 
-def test_a_retry_takes_the_better_of_two_untried() -> None:
+def test_retry_picks_better_of_two_untried_instances() -> None:
     pool = pool_of(3, every_pair(2))
     for endpoint, cost in zip(pool.endpoints, (1, 3, 9), strict=True):
         endpoint.cost = cost

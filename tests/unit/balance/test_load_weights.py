@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.balancing import world
+from benchmarks.balancing import simulation
 from benchmarks.balancing.__main__ import p99_ms, rejected_percent
 from waypost._balance.load_weights import LIGHTEST, LoadWeights
 from waypost.model import LoadReport
 
 
-def beside_two_sound_ones(*reports: LoadReport) -> LoadWeights:
+def with_two_healthy_peers(*reports: LoadReport) -> LoadWeights:
     weights = LoadWeights()
     for report in (
         LoadReport("s", "a", 10, 0, 0.5, 2),
@@ -22,22 +22,22 @@ def beside_two_sound_ones(*reports: LoadReport) -> LoadWeights:
 
 
 @pytest.mark.parametrize("numbers", [(10, 0, 1.5, 2), (0, 10, 0.0, 0), (0, 0, 0.0, 30)])
-def test_one_that_is_slow_or_fails_or_has_a_queue_is_light_for_a_while(
+def test_slow_failing_or_busy_instance_loses_weight_temporarily(
     numbers: tuple[int, ...],
 ) -> None:
-    weights = beside_two_sound_ones(LoadReport("s", "c", *numbers))
+    weights = with_two_healthy_peers(LoadReport("s", "c", *numbers))
 
     assert weights.take() == {"c": pytest.approx(0, abs=0.1)}
     assert [weights.take() for _ in range(200)][-1] == {}
     assert not len(weights)
 
 
-def test_the_queues_of_workers_add_up_and_those_of_one_worker_do_not() -> None:
-    assert beside_two_sound_ones(*(LoadReport("s", "c", open=2, process=n) for n in (1, 2))).take()
-    assert not beside_two_sound_ones(*[LoadReport("s", "c", open=2)] * 2).take()
+def test_open_requests_are_summed_once_per_worker() -> None:
+    assert with_two_healthy_peers(*(LoadReport("s", "c", open=2, process=n) for n in (1, 2))).take()
+    assert not with_two_healthy_peers(*[LoadReport("s", "c", open=2)] * 2).take()
 
 
-def test_failures_that_all_instances_report_reduce_no_weight() -> None:
+def test_failures_on_all_instances_reduce_no_weight() -> None:
     weights = LoadWeights()
     for name, failed in zip("abc", (2, 3, 4), strict=True):
         weights.add(LoadReport("s", name, 10, failed, 0.5, 2))
@@ -55,7 +55,7 @@ COUNTS, NUMBERS = st.integers(0, 10**9), st.floats(0, 1e9)
         )
     )
 )
-def test_no_report_makes_an_instance_heavier_than_usual_or_takes_one_out(
+def test_reduced_weights_stay_between_minimum_and_one(
     reports: list[LoadReport],
 ) -> None:
     weights = LoadWeights()
@@ -64,20 +64,20 @@ def test_no_report_makes_an_instance_heavier_than_usual_or_takes_one_out(
         assert all(LIGHTEST <= weight < 1 for weight in weights.take().values())
 
 
-def test_on_unequal_servers_the_tail_is_a_fifth_of_least_request(
+def test_p99_on_unequal_servers_beats_least_request_fivefold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(world, "MEASURED_S", 5.0)
+    monkeypatch.setattr(simulation, "MEASURED_S", 5.0)
     setting = "20 unequal, load 0.7"
 
     assert p99_ms(setting, "ours", 0) < 0.2 * p99_ms(setting, "least request", 0)
 
 
 @pytest.mark.parametrize(("setting", "percent"), [("one is full", 1), ("queues of 4, unequal", 6)])
-def test_with_load_shedding_few_calls_are_rejected(
+def test_few_calls_are_rejected_by_shedding_servers(
     monkeypatch: pytest.MonkeyPatch, setting: str, percent: float
 ) -> None:
-    monkeypatch.setattr(world, "WARM_UP_S", 3.0)
-    monkeypatch.setattr(world, "MEASURED_S", 2.0)
+    monkeypatch.setattr(simulation, "WARM_UP_S", 3.0)
+    monkeypatch.setattr(simulation, "MEASURED_S", 2.0)
 
     assert rejected_percent(setting, "ours", 0) < percent

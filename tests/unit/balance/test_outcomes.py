@@ -9,7 +9,6 @@ from random import Random
 import pytest
 
 from tests.unit.balance.records import record
-from tests.unit.balance.test_shares import in_zone
 from waypost._balance import POLICIES, Outcome, ServicePool, TrackedEndpoint
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
@@ -60,7 +59,7 @@ def test_instant_client_errors_attract_no_calls(policy: str, names: str) -> None
 
 
 @pytest.mark.parametrize("full", ["a", "ab"])
-def test_overloaded_instance_gets_few_calls_until_it_recovers(policy: str, full: str) -> None:
+def test_overloaded_instance_gets_few_calls_until_recovery(policy: str, full: str) -> None:
     callers = Callers(policy)
     callers.run(200, instant("overloaded", full))
 
@@ -70,7 +69,7 @@ def test_overloaded_instance_gets_few_calls_until_it_recovers(policy: str, full:
     assert not callers.ejected
 
 
-def test_infrequent_caller_avoids_an_instance_that_rejects_everything(policy: str) -> None:
+def test_infrequent_caller_avoids_rejecting_instance(policy: str) -> None:
     def respond(name: str) -> tuple[Outcome, float]:
         return "overloaded" if name == "a" else "success", 1_000
 
@@ -78,8 +77,8 @@ def test_infrequent_caller_avoids_an_instance_that_rejects_everything(policy: st
 
 
 def test_calls_leave_an_overloaded_zone(policy: str) -> None:
-    callers = Callers(policy, zone="here")
-    callers.pool.replace([in_zone("a", "here"), in_zone("x", "there")])
+    callers = Callers(policy, zone="near")
+    callers.pool.replace([record("a", zone="near"), record("x", zone="far")])
 
     assert callers.run(600, instant("overloaded"))["a"] < 60
 
@@ -113,7 +112,7 @@ def test_path_that_always_fails_penalizes_no_instance(
     assert min(picks.values()) > 400
 
 
-def test_broken_instance_is_ejected_despite_a_path_that_always_fails(policy: str) -> None:
+def test_broken_instance_is_ejected_despite_failing_path(policy: str) -> None:
     callers, respond = Callers(policy, "abcd", 4), bad_path(0.1, 4)
     callers.run(500, respond)
     picks = callers.run(500, lambda n: ("failed_after_sending", 1) if n == "a" else respond(n))

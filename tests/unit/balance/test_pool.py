@@ -1,3 +1,5 @@
+"""Tests for the rules of the pool that apply to every policy."""
+
 import sys
 import threading
 from random import Random
@@ -20,7 +22,7 @@ def pool_of(policy: str, records: list[Record], *, service: str = "orders") -> S
     return pool
 
 
-def refusal(pool: ServicePool) -> str:
+def no_instance_message(pool: ServicePool) -> str:
     with pytest.raises(NoInstance) as caught:
         pool.pick()
     with pytest.raises(NoInstance) as caught_again:
@@ -29,7 +31,7 @@ def refusal(pool: ServicePool) -> str:
     return caught.value.message
 
 
-def test_the_four_policies_are_there_by_name() -> None:
+def test_policies_are_available_by_name() -> None:
     assert sorted(POLICIES) == [
         "affinity",
         "least_response_time",
@@ -40,7 +42,7 @@ def test_the_four_policies_are_there_by_name() -> None:
     assert DEFAULT_POLICY in POLICIES
 
 
-def test_an_unknown_policy_is_refused_with_those_that_are_known() -> None:
+def test_unknown_policy_error_lists_valid_names() -> None:
     with pytest.raises(Invalid) as caught:
         ServicePool("fastest", random=lambda: 0.0, clock=lambda: 0)
 
@@ -62,12 +64,12 @@ def test_an_unknown_policy_is_refused_with_those_that_are_known() -> None:
         unique_by=lambda one: one.instance.id,
     )
 )
-def test_only_what_may_be_picked_is_picked(policy: str, records: list[Record]) -> None:
+def test_only_resolvable_instances_are_picked(policy: str, records: list[Record]) -> None:
     pool = pool_of(policy, records)
     allowed = {r.instance.id for r in resolvable(records)}
 
     if not allowed:
-        refusal(pool)
+        no_instance_message(pool)
     else:
         picked = {pool.pick().id for _ in range(50)}
         retried = {pool.pick_except(set()).id for _ in range(50)}
@@ -78,17 +80,17 @@ def test_only_what_may_be_picked_is_picked(policy: str, records: list[Record]) -
 
 
 @EVERY_POLICY
-def test_the_order_of_the_records_does_not_matter(policy: str) -> None:
+def test_record_order_does_not_affect_picks(policy: str) -> None:
     records = [record(f"i{i}", weight=i) for i in range(1, 8)]
 
-    there = pool_of(policy, records)
-    back = pool_of(policy, records[::-1])
+    forward = pool_of(policy, records)
+    backward = pool_of(policy, records[::-1])
 
-    assert [there.pick().id for _ in range(50)] == [back.pick().id for _ in range(50)]
+    assert [forward.pick().id for _ in range(50)] == [backward.pick().id for _ in range(50)]
 
 
 @EVERY_POLICY
-def test_one_that_drains_gets_no_call_from_then_on(policy: str) -> None:
+def test_drained_instance_is_no_longer_picked(policy: str) -> None:
     pool = pool_of(policy, [record(i, weight=2) for i in "abc"])
     pool.pick()
 
@@ -98,7 +100,7 @@ def test_one_that_drains_gets_no_call_from_then_on(policy: str) -> None:
 
 
 @EVERY_POLICY
-def test_a_suspect_is_picked_when_nothing_better_is_left(policy: str) -> None:
+def test_suspect_is_picked_only_without_healthy_instance(policy: str) -> None:
     pool = pool_of(policy, [record("a", suspect=True), record("b")])
     assert {pool.pick().id for _ in range(50)} == {"b"}
 
@@ -109,7 +111,7 @@ def test_a_suspect_is_picked_when_nothing_better_is_left(policy: str) -> None:
 
 @EVERY_POLICY
 @pytest.mark.parametrize("n", [1, 2, 5, 64, 65, 300])
-def test_a_retry_never_goes_where_it_has_been(policy: str, n: int) -> None:
+def test_retry_never_repeats_an_instance(policy: str, n: int) -> None:
     pool = pool_of(policy, [record(f"i{i:03}") for i in range(n)])
     tried: set[str] = set()
 
@@ -129,18 +131,18 @@ def test_endpoint_statistics_survive_a_pool_update(policy: str) -> None:
     pool.start(a)
     pool.start(a)
     pool.finish(a, 7_000_000, "failed_after_sending")
-    learnt = a.sampled_at_ns, a.failed_at_ns, a.cost
+    statistics = a.sampled_at_ns, a.failed_at_ns, a.cost
 
     pool.replace([record("a", weight=3, health="warning"), record("c")])
 
     assert pool.endpoints[0] is a
     assert a.instance.weight == 3
     assert a.in_flight == 1
-    assert (a.sampled_at_ns, a.failed_at_ns, a.cost) == learnt
+    assert (a.sampled_at_ns, a.failed_at_ns, a.cost) == statistics
     assert a.failed_at_ns is not None
 
 
-def test_one_that_is_unhealthy_for_a_while_keeps_its_open_calls() -> None:
+def test_temporarily_unhealthy_instance_keeps_open_calls() -> None:
     pool = pool_of("least_response_time", [record("a"), record("b")])
     a = pool.endpoints[0]
     pool.start(a)
@@ -153,7 +155,7 @@ def test_one_that_is_unhealthy_for_a_while_keeps_its_open_calls() -> None:
     assert a.in_flight == 1
 
 
-def test_a_new_life_under_an_old_id_is_judged_afresh() -> None:
+def test_new_incarnation_gets_fresh_statistics() -> None:
     pool = pool_of("least_response_time", [record("a"), record("b")])
     old = pool.endpoints[0]
     pool.start(old)
@@ -168,7 +170,7 @@ def test_a_new_life_under_an_old_id_is_judged_afresh() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_newcomer_takes_its_fair_share_of_a_burst(seed: int) -> None:
+def test_new_instance_gets_fair_share_of_burst(seed: int) -> None:
     pool = ServicePool("least_response_time", random=Random(seed).random, clock=lambda: 0)
     names = [f"i{i:02}" for i in range(20)]
     pool.replace([record(name) for name in names])
@@ -184,7 +186,7 @@ def test_a_newcomer_takes_its_fair_share_of_a_burst(seed: int) -> None:
 
 
 @EVERY_POLICY
-def test_a_pick_beside_a_change_in_another_thread_sees_one_set_or_the_other(policy: str) -> None:
+def test_pick_during_replace_sees_old_or_new_instances(policy: str) -> None:
     sets = [[record(i, weight=ord(i)) for i in ids] for ids in ("abc", "x", "")]
     pool = pool_of(policy, sets[0])
     is_over = threading.Event()
@@ -205,8 +207,8 @@ def test_a_pick_beside_a_change_in_another_thread_sees_one_set_or_the_other(poli
         while not is_over.is_set():
             try:
                 picked.add(pool.pick().id)
-            except NoInstance as none:
-                picked.add(none.message[:38])
+            except NoInstance as error:
+                picked.add(error.message[:38])
         changer.join()
     finally:
         sys.setswitchinterval(switched_after_s)
@@ -245,7 +247,7 @@ def test_open_calls_are_counted_exactly(data: st.DataObject) -> None:
         assert all(endpoint.in_flight == open_calls.count(endpoint) for endpoint in seen)
 
 
-def test_a_call_can_be_finished_only_once() -> None:
+def test_call_can_be_finished_only_once() -> None:
     pool = pool_of("random", [record("a")])
     endpoint = pool.pick()
     pool.start(endpoint)
@@ -255,7 +257,7 @@ def test_a_call_can_be_finished_only_once() -> None:
         pool.finish(endpoint, 5, "success")
 
 
-def test_a_call_that_was_never_made_teaches_nothing() -> None:
+def test_abandoning_unsent_call_changes_no_statistics() -> None:
     pool = pool_of("least_response_time", [record("a")])
     endpoint = pool.pick()
     pool.start(endpoint)
@@ -265,29 +267,35 @@ def test_a_call_that_was_never_made_teaches_nothing() -> None:
     assert (endpoint.in_flight, endpoint.sampled_at_ns, endpoint.waited_ns) == (0, None, 0)
 
 
-def test_a_pool_that_was_told_nothing_has_nothing() -> None:
+def test_new_pool_has_no_instance() -> None:
     pool = ServicePool("random", random=lambda: 0.0, clock=lambda: 0)
 
-    assert refusal(pool).startswith("No instance of this service is registered. Start a provider")
+    assert no_instance_message(pool).startswith(
+        "No instance of this service is registered. Start a provider"
+    )
 
 
 @EVERY_POLICY
-def test_a_refusal_says_that_nothing_is_registered(policy: str) -> None:
+def test_error_reports_that_no_instance_is_registered(policy: str) -> None:
     pool = pool_of(policy, [record("a")])
     pool.replace([])
 
-    assert refusal(pool).startswith("No instance of orders is registered. Start a provider")
+    assert no_instance_message(pool).startswith(
+        "No instance of orders is registered. Start a provider"
+    )
 
 
 @EVERY_POLICY
-def test_a_refusal_says_that_all_are_drained(policy: str) -> None:
+def test_error_reports_that_all_instances_are_drained(policy: str) -> None:
     pool = pool_of(policy, [record("a", weight=0), record("b", health="draining")])
 
-    assert refusal(pool).startswith("All instances of orders are drained (2 of 2). Undrain one")
+    assert no_instance_message(pool).startswith(
+        "All instances of orders are drained (2 of 2). Undrain one"
+    )
 
 
 @EVERY_POLICY
-def test_a_refusal_says_that_none_is_healthy_and_why(policy: str) -> None:
+def test_error_reports_why_no_instance_is_healthy(policy: str) -> None:
     pool = pool_of(
         policy,
         [
@@ -298,16 +306,16 @@ def test_a_refusal_says_that_none_is_healthy_and_why(policy: str) -> None:
         ],
     )
 
-    assert refusal(pool).startswith(
+    assert no_instance_message(pool).startswith(
         "No instance of orders is healthy (2 critical, 1 drained, 1 starting). "
         "Instance 'b' is critical: connection refused. Fix the failing health checks"
     )
 
 
 @EVERY_POLICY
-def test_it_picks_again_when_instances_are_back(policy: str) -> None:
+def test_picks_resume_when_instance_recovers(policy: str) -> None:
     pool = pool_of(policy, [record("a", health="critical")])
-    refusal(pool)
+    no_instance_message(pool)
 
     pool.replace([record("a")])
 
@@ -315,8 +323,10 @@ def test_it_picks_again_when_instances_are_back(policy: str) -> None:
     assert repr(pool.pick()) == "Endpoint('a', in_flight=0)"
 
 
-def test_empty_pool_reports_instances_that_filters_excluded() -> None:
+def test_error_reports_instances_excluded_by_filters() -> None:
     pool = ServicePool("random", random=lambda: 0.5, clock=lambda: 0, service="orders")
     pool.replace([], excluded=2)
 
-    assert refusal(pool).startswith("No instance of orders matches the filters (2 registered).")
+    assert no_instance_message(pool).startswith(
+        "No instance of orders matches the filters (2 registered)."
+    )

@@ -1,3 +1,5 @@
+"""Tests for the random policy."""
+
 from collections import Counter
 from random import Random
 
@@ -6,7 +8,8 @@ import pytest
 from tests.unit.balance.records import record
 from waypost._balance import ServicePool
 
-CHI_SQUARE_19 = 43.8  # exceeded by chance once in a thousand, at 19 degrees of freedom
+# The critical values for p = 0.001, at 19 and 24 degrees of freedom.
+CHI_SQUARE_19 = 43.8
 CHI_SQUARE_24 = 51.2
 
 
@@ -24,7 +27,7 @@ def chi_square(counts: Counter[object], cells: int) -> float:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_instance_is_as_likely_as_every_other(seed: int) -> None:
+def test_picks_are_uniform(seed: int) -> None:
     pool = pool_of(20, seed)
 
     picks: Counter[object] = Counter(pool.pick().id for _ in range(20_000))
@@ -33,7 +36,7 @@ def test_each_instance_is_as_likely_as_every_other(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_pick_says_nothing_about_the_next(seed: int) -> None:
+def test_consecutive_picks_are_independent(seed: int) -> None:
     pool = pool_of(5, seed)
 
     pairs: Counter[object] = Counter((pool.pick().id, pool.pick().id) for _ in range(20_000))
@@ -42,7 +45,7 @@ def test_a_pick_says_nothing_about_the_next(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_retry_is_as_likely_to_go_to_any_that_was_not_tried(seed: int) -> None:
+def test_retries_are_uniform_over_untried_instances(seed: int) -> None:
     pool = pool_of(21, seed)
 
     picks: Counter[object] = Counter(pool.pick_except({"i03"}).id for _ in range(20_000))
@@ -51,7 +54,7 @@ def test_a_retry_is_as_likely_to_go_to_any_that_was_not_tried(seed: int) -> None
     assert chi_square(picks, 20) < CHI_SQUARE_19
 
 
-def test_weights_are_ignored_but_for_zero() -> None:
+def test_nonzero_weights_are_ignored() -> None:
     pool = ServicePool("random", random=Random(1).random, clock=lambda: 0)
     pool.replace([record("a", weight=1), record("b", weight=9), record("c", weight=0)])
 
@@ -61,7 +64,7 @@ def test_weights_are_ignored_but_for_zero() -> None:
     assert 4_800 < picks["a"] < 5_200
 
 
-def test_chance_just_below_one_picks_the_last() -> None:
+def test_largest_random_number_picks_last_instance() -> None:
     for n in (1, 2, 3, 1_000):
         pool = ServicePool("random", random=lambda: 1 - 2**-53, clock=lambda: 0)
         pool.replace([record(f"i{i:04}") for i in range(n)])

@@ -1,3 +1,5 @@
+"""Tests for the round-robin policy."""
+
 from random import Random
 
 from hypothesis import given
@@ -17,7 +19,7 @@ def pool_of(ids: set[str], seed: int = 0) -> ServicePool:
 
 
 @given(ids=SETS, seed=st.integers(0, 99), skipped=st.integers(0, 30))
-def test_as_many_picks_as_instances_hold_each_once(ids: set[str], seed: int, skipped: int) -> None:
+def test_each_rotation_picks_every_instance_once(ids: set[str], seed: int, skipped: int) -> None:
     pool = pool_of(ids, seed)
     for _ in range(skipped):
         pool.pick()
@@ -32,7 +34,7 @@ def test_as_many_picks_as_instances_hold_each_once(ids: set[str], seed: int, ski
     changes=st.lists(st.tuples(SETS, st.integers(0, 5)), max_size=6),
     seed=st.integers(),
 )
-def test_after_a_change_the_successor_of_the_last_pick_follows(
+def test_rotation_continues_from_last_pick_after_change(
     before: set[str], changes: list[tuple[set[str], int]], seed: int
 ) -> None:
     pool = pool_of(before, seed)
@@ -47,7 +49,7 @@ def test_after_a_change_the_successor_of_the_last_pick_follows(
 
 
 @given(ids=st.sets(st.sampled_from(IDS), min_size=3), churned=st.sampled_from(IDS))
-def test_one_that_comes_and_goes_takes_no_turn_from_the_others(ids: set[str], churned: str) -> None:
+def test_flapping_instance_does_not_skip_the_others(ids: set[str], churned: str) -> None:
     stable = sorted(ids - {churned})
     pool = pool_of(ids)
 
@@ -61,13 +63,13 @@ def test_one_that_comes_and_goes_takes_no_turn_from_the_others(ids: set[str], ch
     assert of_stable == [stable[(start + t) % len(stable)] for t in range(len(of_stable))]
 
 
-def test_the_first_pick_is_left_to_chance() -> None:
+def test_first_pick_is_random() -> None:
     firsts = {pool_of(set(IDS), seed).pick().id for seed in range(200)}
 
     assert firsts == set(IDS)
 
 
-def test_a_retry_does_not_turn_the_rotation() -> None:
+def test_retry_does_not_advance_rotation() -> None:
     pool = pool_of(set(IDS))
     picks: list[str] = []
     for _ in IDS:

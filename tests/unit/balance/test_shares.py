@@ -5,11 +5,9 @@ from collections.abc import Container
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import POLICIES, ServicePool
-from waypost.model import Health, Record
 
 pytestmark = pytest.mark.parametrize("policy", POLICIES)
 MS = 1_000_000
@@ -26,7 +24,7 @@ class Consumer:
     def call(
         self, seconds: float, failing: Container[str] = "", slow: Container[str] = ""
     ) -> Counter[str]:
-        """A hundred calls a second."""
+        """Make 100 calls per second, and count them by instance."""
         calls: Counter[str] = Counter()
         for _ in range(int(seconds * 100)):
             self.pool.start(endpoint := self.pool.pick())
@@ -39,35 +37,30 @@ class Consumer:
             calls[endpoint.id] += 1
         return calls
 
-    def left_out(self) -> dict[str, str]:
+    def excluded(self) -> dict[str, str]:
         return {each.id: each.why for each in self.pool.explain(None).candidates if not each.share}
 
 
-def in_zone(name: str, zone: str, health: Health = "passing") -> Record:
-    made = record(name, health=health)
-    return replace(made, instance=replace(made.instance, zone=zone))
-
-
 @pytest.mark.parametrize(("fault", "why"), [("failing", "in a row"), ("slow", "300 ms")])
-def test_an_outlier_is_ejected_and_comes_back(policy: str, fault: str, why: str) -> None:
+def test_outlier_is_ejected_and_returns(policy: str, fault: str, why: str) -> None:
     consumer = Consumer(policy, "abc")
 
     assert consumer.call(10, **{fault: "a"})["a"] <= 24
-    assert why in consumer.left_out()["a"]
+    assert why in consumer.excluded()["a"]
     consumer.call(30)
     assert consumer.call(10)["a"] > 280
 
 
-def test_one_that_stays_broken_is_tried_ever_less_often(policy: str) -> None:
+def test_broken_instance_is_retried_at_growing_intervals(policy: str) -> None:
     assert Consumer(policy, "abc").call(200, failing="a")["a"] <= 5 + 3
 
 
-def test_at_most_half_are_ejected(policy: str) -> None:
+def test_at_most_half_of_the_instances_are_ejected(policy: str) -> None:
     consumer = Consumer(policy, "abcd")
     for failing in ("a", "ab", "abc"):
         consumer.call(3, failing)
 
-    assert set(consumer.left_out()) == {"a", "b"}
+    assert set(consumer.excluded()) == {"a", "b"}
 
 
 @pytest.mark.parametrize("fault", ["failing", "slow"])
@@ -76,10 +69,10 @@ def test_pool_wide_fault_ejects_no_instance(policy: str, fault: str) -> None:
     consumer.call(5)
     consumer.call(5, **{fault: "abc"})
 
-    assert not consumer.left_out()
+    assert not consumer.excluded()
 
 
-def test_a_new_instance_starts_slowly(policy: str) -> None:
+def test_new_instance_starts_slowly(policy: str) -> None:
     consumer = Consumer(policy, "abc")
     consumer.call(20)
     consumer.pool.replace(map(record, "abcd"))
@@ -89,27 +82,28 @@ def test_a_new_instance_starts_slowly(policy: str) -> None:
     assert consumer.call(10)["d"] > 200
 
 
-def test_calls_stay_in_their_zone_until_it_has_lost_too_many(policy: str) -> None:
-    consumer = Consumer(policy, "", zone="here")
+def test_calls_spill_from_zone_with_few_healthy_instances(policy: str) -> None:
+    consumer = Consumer(policy, "", zone="near")
     for critical, spilled in (("", 0), ("a", 0), ("ab", 300), ("abcd", 1_000)):
-        here = [
-            in_zone(name, "here", "critical" if name in critical else "passing") for name in "abcd"
+        local = [
+            record(name, zone="near", health="critical" if name in critical else "passing")
+            for name in "abcd"
         ]
-        consumer.pool.replace([*here, in_zone("x", "there"), in_zone("y", "there")])
+        consumer.pool.replace([*local, record("x", zone="far"), record("y", zone="far")])
         calls = consumer.call(10)
 
         assert calls["x"] + calls["y"] == pytest.approx(spilled, rel=0.2)
 
 
 def test_calls_leave_a_zone_whose_instances_fail(policy: str) -> None:
-    consumer = Consumer(policy, "", zone="here")
-    consumer.pool.replace([in_zone("a", "here"), in_zone("x", "there")])
+    consumer = Consumer(policy, "", zone="near")
+    consumer.pool.replace([record("a", zone="near"), record("x", zone="far")])
 
     # No other instance shows that these requests can succeed, so the failure rate decides.
     assert consumer.call(5, failing="a")["a"] == 8
 
 
-def test_in_a_panic_critical_instances_are_used_and_drained_ones_are_not(policy: str) -> None:
+def test_panic_mode_uses_critical_but_not_drained_instances(policy: str) -> None:
     consumer = Consumer(policy, "", panic=True)
     critical = [record(name, health="critical") for name in "bc"]
     consumer.pool.replace([record("a"), *critical, record("d", health="draining")])

@@ -50,7 +50,7 @@ class Consumer:
 
 
 @EVERY_POLICY
-def test_shares_ignore_replica_counts_weights_zones_and_slow_start(policy: PolicyName) -> None:
+def test_shares_ignore_replicas_weights_zones_and_slow_start(policy: PolicyName) -> None:
     old = [record(f"old-{i}", version="old", zone="far", weight=1) for i in range(2)]
     new = [record(f"new-{i}", version="new", zone="near", weight=50) for i in range(7)]
     consumer = Consumer([old[0], *new, *fleet(unlisted=3)], SPLIT, policy, zone="near")
@@ -67,7 +67,7 @@ def test_shares_ignore_replica_counts_weights_zones_and_slow_start(policy: Polic
     assert calls["old"] + calls["new"] == 500
 
 
-def test_the_policy_chooses_within_the_version() -> None:
+def test_policy_chooses_within_the_version() -> None:
     weights = {"a": 3, "b": 1}
     records = [record(name, version="old", weight=weight) for name, weight in weights.items()]
     calls = Consumer([*records, *fleet(new=1)], SPLIT, "weighted").call(500)
@@ -85,7 +85,7 @@ def test_processes_that_make_one_call_are_unbiased() -> None:
     assert calls["new-0"] == pytest.approx(200, abs=40)
 
 
-def test_frequent_changes_and_alternating_requests_keep_the_shares_exact() -> None:
+def test_shares_stay_exact_despite_frequent_changes() -> None:
     consumer, versions = Consumer([], None, "random"), []
     for _ in range(600):
         consumer.pool.replace(fleet(old=1, new=1), rule=RoutingRule({"old": 50, "new": 50}))
@@ -95,7 +95,7 @@ def test_frequent_changes_and_alternating_requests_keep_the_shares_exact() -> No
     assert versions[1::2].count("new") == pytest.approx(150, abs=3)
 
 
-def test_a_version_without_a_healthy_instance_gives_its_share_to_the_others() -> None:
+def test_share_of_unhealthy_version_goes_to_the_others() -> None:
     rule = RoutingRule({"a": 50, "b": 40, "c": 10})
     records = [record("a-0", version="a", health="critical"), *fleet(b=1, c=1, d=1)]
     calls = Consumer(records, rule, "round_robin").call(200)
@@ -113,9 +113,7 @@ def test_calls_are_balanced_normally_once_no_split_applies(rule: RoutingRule | N
 
 @EVERY_POLICY
 @pytest.mark.parametrize("count", [1, 4])
-def test_an_ejected_version_gives_up_its_share_until_it_returns(
-    policy: PolicyName, count: int
-) -> None:
+def test_ejected_version_loses_its_share_temporarily(policy: PolicyName, count: int) -> None:
     consumer = Consumer(fleet(old=2, new=count, unlisted=5), SPLIT, policy)
     consumer.call(300, only("new", "failed_after_sending"))
 
@@ -125,14 +123,14 @@ def test_an_ejected_version_gives_up_its_share_until_it_returns(
     assert consumer.call(200)["new"] == pytest.approx(40, abs=3)
 
 
-def test_an_ejected_version_returns_if_the_others_fail_too() -> None:
+def test_ejected_version_returns_if_the_others_fail_too() -> None:
     consumer = Consumer(fleet(old=2, new=1), SPLIT, "round_robin")
     consumer.call(100, only("new", "failed_before_sending"))
 
     assert consumer.call(100, only("old", "failed_before_sending"))["new"] > 80
 
 
-def test_a_version_without_a_share_gets_no_calls_while_the_others_fail() -> None:
+def test_version_without_share_is_no_fallback() -> None:
     consumer = Consumer(fleet(old=2, new=2), RoutingRule({"old": 100}), "round_robin")
 
     assert consumer.call(100, only("old", "failed_before_sending"))["new"] == 0
@@ -153,7 +151,7 @@ def test_a_version_without_a_share_gets_no_calls_while_the_others_fail() -> None
         (SPLIT, only("new", "success", 900 * MS)),
     ],
 )
-def test_a_bad_version_keeps_its_share(
+def test_bad_version_keeps_its_share(
     policy: PolicyName, rule: RoutingRule, behavior: Behavior
 ) -> None:
     calls = Consumer(fleet(old=4, new=2), rule, policy).call(400, behavior)
@@ -161,7 +159,7 @@ def test_a_bad_version_keeps_its_share(
     assert calls["new"] == pytest.approx(80, abs=3)
 
 
-def test_a_rollout_restores_the_share_of_an_ejected_version() -> None:
+def test_rollout_restores_the_share_of_an_ejected_version() -> None:
     consumer = Consumer(fleet(old=2, new=1), SPLIT, "random")
     consumer.call(100, only("new", "failed_before_sending"))
     consumer.pool.replace(fleet(old=2, new=1), rule=ROLLOUT)
@@ -178,7 +176,7 @@ def test_one_bad_instance_is_still_ejected_during_a_rollout() -> None:
 
 
 @EVERY_POLICY
-def test_retries_follow_the_shares_but_escape_a_version_that_failed_twice(
+def test_retries_follow_shares_until_version_fails_twice(
     policy: PolicyName,
 ) -> None:
     pool = Consumer(fleet(old=4, new=4, unlisted=4), SPLIT, policy).pool
@@ -192,7 +190,7 @@ def test_retries_follow_the_shares_but_escape_a_version_that_failed_twice(
 
 
 @EVERY_POLICY
-def test_a_pinned_call_never_leaves_its_version(policy: PolicyName) -> None:
+def test_pinned_call_never_leaves_its_version(policy: PolicyName) -> None:
     records = [*fleet(old=2, new=2), record("sick", version="next", health="critical")]
     pool = Consumer(records, RoutingRule({"old": 100}, allows_pinning=True), policy).pool
 
@@ -207,13 +205,13 @@ def test_a_pinned_call_never_leaves_its_version(policy: PolicyName) -> None:
 
 
 @pytest.mark.parametrize("rule", [None, RoutingRule({"old": 100})])
-def test_a_pin_is_ignored_unless_the_rule_allows_it(rule: RoutingRule | None) -> None:
+def test_pin_is_ignored_unless_the_rule_allows_it(rule: RoutingRule | None) -> None:
     pool = Consumer(fleet(old=1, new=1), rule, "round_robin").pool
 
     assert "old-0" in {pool.pick(version="new").id for _ in range(2)}
 
 
-def test_a_pick_is_explained_with_the_split() -> None:
+def test_pick_is_explained_with_the_split() -> None:
     pool = Consumer(fleet(old=2, new=1), RoutingRule({"old": 100}), "least_response_time").pool
     choice = pool.explain(pool.pick())
 

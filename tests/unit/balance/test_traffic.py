@@ -2,27 +2,28 @@
 
 import pytest
 
-from tests.unit.balance.simulation import Instance, World
+from tests.unit.balance.simulation import Instance, SimulatedService
 
 INSTANCES = 20
-CALLS_PER_S = 400.0  # with 20 instances of 2 workers and 70 ms of work: 70 % of what they can do
+CALLS_PER_S = 400.0
+"""70% of the capacity of 20 instances that have 2 workers and need 70 ms per call."""
 SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 
-def world(policy: str, seed: int, *, consumers: int) -> World:
+def simulated(policy: str, seed: int, *, consumers: int) -> SimulatedService:
     instances = {f"i{i:02}": Instance(work_ns=70e6, workers=2) for i in range(INSTANCES)}
-    return World(policy, instances, consumers=consumers, seed=seed)
+    return SimulatedService(policy, instances, consumers=consumers, seed=seed)
 
 
 @SEEDS
 @pytest.mark.parametrize("consumers", [1, 10])
-def test_one_that_fails_fast_gets_less_than_its_fair_share(seed: int, consumers: int) -> None:
-    service = world("least_response_time", seed, consumers=consumers)
+def test_fast_failing_instance_gets_less_than_fair_share(seed: int, consumers: int) -> None:
+    service = simulated("least_response_time", seed, consumers=consumers)
     service.instances["i07"].is_failing = True
 
     service.run(15, calls_per_s=CALLS_PER_S)
 
-    # A consumer needs three failures to know; the fair share would be 5 % of 6,000 calls.
+    # Each consumer needs three failures to detect the fault. A fair share would be 300 calls.
     failures = sum(not call.ok for call in service.calls)
     assert failures <= 4 * consumers + 10
     assert service.shares()["i07"] < 0.5 / INSTANCES
@@ -30,8 +31,8 @@ def test_one_that_fails_fast_gets_less_than_its_fair_share(seed: int, consumers:
 
 @SEEDS
 @pytest.mark.usefixtures("no_ejection")
-def test_the_world_does_show_what_fails_fast_to_a_policy_that_does_not_look(seed: int) -> None:
-    service = world("round_robin", seed, consumers=10)
+def test_round_robin_alone_keeps_calling_failing_instance(seed: int) -> None:
+    service = simulated("round_robin", seed, consumers=10)
     service.instances["i07"].is_failing = True
 
     service.run(15, calls_per_s=CALLS_PER_S)
@@ -42,8 +43,8 @@ def test_the_world_does_show_what_fails_fast_to_a_policy_that_does_not_look(seed
 @SEEDS
 @pytest.mark.parametrize("consumers", [1, 10])
 @pytest.mark.usefixtures("no_ejection")
-def test_a_slow_one_gets_less(seed: int, consumers: int) -> None:
-    service = world("least_response_time", seed, consumers=consumers)
+def test_slow_instance_gets_fewer_calls(seed: int, consumers: int) -> None:
+    service = simulated("least_response_time", seed, consumers=consumers)
     service.instances["i07"].work_ns *= 4
 
     service.run(15, calls_per_s=CALLS_PER_S)
@@ -53,22 +54,22 @@ def test_a_slow_one_gets_less(seed: int, consumers: int) -> None:
 
 
 @SEEDS
-def test_one_that_has_recovered_is_found_again(seed: int) -> None:
-    service = world("least_response_time", seed, consumers=2)
+def test_recovered_instance_regains_its_share(seed: int) -> None:
+    service = simulated("least_response_time", seed, consumers=2)
     service.instances["i07"].is_failing = True
     service.run(10, calls_per_s=CALLS_PER_S)
     service.instances["i07"].is_failing = False
 
     service.run(75, calls_per_s=CALLS_PER_S)
 
-    # About half a minute after its last failure it is worth a try.
+    # The instance receives calls again about 30 s after its last failure.
     assert service.shares(since_s=60)["i07"] == pytest.approx(1 / INSTANCES, rel=0.35)
 
 
 @SEEDS
 @pytest.mark.parametrize("consumers", [1, 10])
-def test_a_newcomer_is_neither_flooded_nor_avoided(seed: int, consumers: int) -> None:
-    service = world("least_response_time", seed, consumers=consumers)
+def test_new_instance_is_neither_flooded_nor_avoided(seed: int, consumers: int) -> None:
+    service = simulated("least_response_time", seed, consumers=consumers)
     service.run(10, calls_per_s=CALLS_PER_S)
 
     service.join("new", Instance(work_ns=70e6, workers=2))
@@ -80,10 +81,10 @@ def test_a_newcomer_is_neither_flooded_nor_avoided(seed: int, consumers: int) ->
 
 @SEEDS
 @pytest.mark.usefixtures("no_ejection")
-def test_faster_ones_get_more_and_everybody_waits_less(seed: int) -> None:
+def test_preferring_fast_instances_lowers_median_latency(seed: int) -> None:
     medians: dict[str, float] = {}
     for policy in ("round_robin", "least_response_time"):
-        service = world(policy, seed, consumers=5)
+        service = simulated(policy, seed, consumers=5)
         for i, instance in enumerate(service.instances.values()):
             instance.work_ns *= 1.5 if i % 2 else 0.5
 
@@ -98,8 +99,8 @@ def test_faster_ones_get_more_and_everybody_waits_less(seed: int) -> None:
 
 
 @SEEDS
-def test_failures_that_befall_everybody_unbalance_nobody(seed: int) -> None:
-    service = world("least_response_time", seed, consumers=1)
+def test_failures_on_all_instances_keep_load_even(seed: int) -> None:
+    service = simulated("least_response_time", seed, consumers=1)
     for instance in service.instances.values():
         instance.failure_rate = 0.005
 
@@ -112,5 +113,5 @@ def test_failures_that_befall_everybody_unbalance_nobody(seed: int) -> None:
 
 @pytest.fixture
 def no_ejection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Show what the policies do by themselves."""
+    """Disable ejection, so that only the policy affects the traffic."""
     monkeypatch.setattr("waypost._balance.outliers.eject", lambda *_: None)

@@ -1,3 +1,5 @@
+"""Tests for the weighted policy and its schedule."""
+
 from collections import Counter
 from math import ceil, gcd
 from random import Random
@@ -25,7 +27,7 @@ def named(weights: list[int]) -> dict[str, float | None]:
 
 
 @given(weights=SMALL, seed=st.integers(0, 99))
-def test_a_period_holds_each_exactly_as_often_as_its_weight(weights: list[int], seed: int) -> None:
+def test_picks_in_one_period_match_weights_exactly(weights: list[int], seed: int) -> None:
     pool = pool_of(named(weights), seed)
     common = gcd(*weights)
     period = sum(weights) // common
@@ -38,15 +40,15 @@ def test_a_period_holds_each_exactly_as_often_as_its_weight(weights: list[int], 
 @given(shares=SMALL)
 @example(shares=[100] + [1] * 100)
 @example(shares=list(range(1, 60)))
-def test_at_every_step_each_has_had_its_share_within_one(shares: list[int]) -> None:
+def test_pick_counts_stay_within_one_of_their_share(shares: list[int]) -> None:
     period = sum(shares)
-    had = [0] * len(shares)
+    counts = [0] * len(shares)
 
     for step, owner in enumerate(lay_out(shares), start=1):
-        had[owner] += 1
+        counts[owner] += 1
         assert all(
             abs(count * period - step * share) < period
-            for count, share in zip(had, shares, strict=True)
+            for count, share in zip(counts, shares, strict=True)
         )
 
 
@@ -63,12 +65,12 @@ def test_gap_between_turns_is_at_most_twice_the_mean(shares: list[int]) -> None:
         assert max(later - turn for turn, later in around) <= ceil(2 * period / share)
 
 
-def test_a_heavy_one_is_not_bunched() -> None:
+def test_picks_of_heavy_instance_are_spread_out() -> None:
     assert lay_out([5, 1, 1]) == [0, 0, 0, 1, 0, 0, 2]
     assert [lay_out([4, 1, 1, 1, 1])[step] == 0 for step in range(8)] == [True, False] * 4
 
 
-def test_equal_weights_take_turns_in_the_order_of_their_ids() -> None:
+def test_equal_weights_rotate_in_id_order() -> None:
     pool = pool_of({"c": 7, "a": 7, "b": 7})
 
     picks = "".join(pool.pick().id for _ in range(9))
@@ -90,14 +92,14 @@ def test_rounded_shares_are_off_by_less_than_one_slot(weights: list[float]) -> N
         assert abs(count - weight / sum(weights) * period) < 1.001 + raised
 
 
-def test_the_lightest_has_several_slots_to_be_told_from_its_like() -> None:
+def test_lowest_weight_gets_at_least_eight_slots() -> None:
     slots = slots_of([0.1, 0.13, 99.7])
 
     assert 8 <= slots[0] < slots[1]
 
 
 @pytest.mark.parametrize("n", [1_000, 10_000, 40_000])
-def test_every_positive_weight_has_a_slot_however_many_there_are(n: int) -> None:
+def test_every_positive_weight_gets_a_slot_in_large_pool(n: int) -> None:
     rng = Random(n)
     slots = slots_of([rng.uniform(0.001, 100) for _ in range(n)])
 
@@ -105,22 +107,22 @@ def test_every_positive_weight_has_a_slot_however_many_there_are(n: int) -> None
     assert sum(slots) <= max(SLOTS_MAX, 2 * n) + n
 
 
-def test_weights_count_however_many_there_are() -> None:
+def test_weight_ratios_are_preserved_in_large_pool() -> None:
     assert slots_of([1, 3] * 20_000) == [1, 3] * 20_000
     assert set(slots_of([1.01, 2.97] * 20_000)) == {1, 3}
 
 
-def test_fractions_of_a_power_of_two_are_exact() -> None:
+def test_binary_fractions_are_exact() -> None:
     assert slots_of([0.5, 1.5, 0.25]) == [2, 6, 1]
 
 
-def test_an_unknown_weight_counts_as_the_mean_of_the_known() -> None:
+def test_missing_weight_counts_as_mean_of_the_others() -> None:
     assert slots_of([1, 5, None]) == [1, 5, 3]
     assert slots_of([1, 1, 2, None]) == [3, 3, 6, 4]
     assert slots_of([None, None]) == [1, 1]
 
 
-def test_a_drained_weight_does_not_lower_the_mean() -> None:
+def test_drained_weight_does_not_lower_the_mean() -> None:
     pool = pool_of({"a": 4, "b": 0, "c": None})
 
     picks = Counter(pool.pick().id for _ in range(100))
@@ -130,7 +132,7 @@ def test_a_drained_weight_does_not_lower_the_mean() -> None:
 
 @settings(max_examples=15)
 @given(weights=st.lists(st.integers(1, 9), min_size=2, max_size=6), seed=st.integers(0, 9))
-def test_changes_faster_than_a_period_starve_nobody(weights: list[int], seed: int) -> None:
+def test_frequent_weight_changes_starve_no_instance(weights: list[int], seed: int) -> None:
     pool = pool_of(named(weights), seed)
     picks: Counter[str] = Counter()
 
@@ -145,7 +147,7 @@ def test_changes_faster_than_a_period_starve_nobody(weights: list[int], seed: in
         assert abs(picks[i] / turns - share) < 0.1
 
 
-def test_a_change_of_something_else_does_not_disturb_the_schedule() -> None:
+def test_unrelated_change_does_not_restart_schedule() -> None:
     weights: dict[str, float | None] = {"a": 3, "b": 2, "c": 1}
     pool = pool_of(weights)
 
@@ -158,7 +160,7 @@ def test_a_change_of_something_else_does_not_disturb_the_schedule() -> None:
     assert picks == {"a": 3, "b": 2, "c": 1}
 
 
-def test_a_retry_goes_by_weight_and_leaves_the_schedule_alone() -> None:
+def test_retry_follows_weights_without_advancing_schedule() -> None:
     pool = pool_of({"a": 6, "b": 3, "c": 1})
     first, retried = Counter[str](), Counter[str]()
 

@@ -90,7 +90,7 @@ class Client(Protocol):
     def end(self, number: int, took_s: float, outcome: Outcome) -> None: ...
 
 
-class World:
+class Simulation:
     """One simulation run. With the same seed, every policy gets the same servers and requests."""
 
     def __init__(self, setting: Setting, seed: int) -> None:
@@ -103,7 +103,7 @@ class World:
         self.weighed: list[ServicePool] = []
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
-    def run(self, make: Callable[["World"], Client]) -> list[float]:
+    def run(self, make: Callable[["Simulation"], Client]) -> list[float]:
         """Run the simulation and return the sorted response times in seconds, except rejections."""
         setting, rng = self._setting, self._requests
         clients = [make(self) for _ in range(setting.clients)]
@@ -155,17 +155,17 @@ class World:
 
 
 class Ours:
-    def __init__(self, world: World, policy: str, *, is_weighed: bool = False) -> None:
+    def __init__(self, simulation: Simulation, policy: str, *, is_weighed: bool = False) -> None:
         self._pool = ServicePool(
-            policy, random=world.rng.random, clock=lambda: int(world.now * 1e9)
+            policy, random=simulation.rng.random, clock=lambda: int(simulation.now * 1e9)
         )
-        instances = (Instance("s", str(n), "h", 1) for n in range(len(world.servers)))
+        instances = (Instance("s", str(n), "h", 1) for n in range(len(simulation.servers)))
         self._pool.replace(Record(each, "passing", 0, "", False, "", 1) for each in instances)
         self._endpoints: list[TrackedEndpoint] = sorted(
             self._pool.endpoints, key=lambda e: int(e.id)
         )
         if is_weighed:
-            world.weighed.append(self._pool)
+            simulation.weighed.append(self._pool)
 
     def begin(self) -> int:
         self._pool.start(endpoint := self._pool.pick())
