@@ -10,7 +10,12 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
+import pytest
+
 import waypost
+from tests.support.waiting import TIMEOUT_S
+from waypost.integrations._outbound.balancer import close_shared_clients
+from waypost.integrations._outbound.reuse import reuse_of
 
 CALLERS = ("httpx", "httpx async", "httpx2", "httpx2 async", "requests", "urllib3", "aiohttp")
 
@@ -21,7 +26,15 @@ class Response(NamedTuple):
 
 
 Call = Callable[..., Awaitable[Response]]
-"""Takes the method, the URL, and perhaps a body and headers."""
+"""Takes the method, the URL, and optionally a body and headers."""
+
+
+@pytest.fixture(autouse=True)
+def reset_shared_clients() -> Iterator[None]:
+    """Close the clients that the adapters share. A ``conftest.py`` imports this fixture."""
+    yield
+    close_shared_clients()
+    reuse_of.cache_clear()
 
 
 @asynccontextmanager
@@ -30,7 +43,7 @@ async def caller(
     balancer: Any = None,
     *,
     ca: str = "",
-    timeout: float = 20,
+    timeout: float = TIMEOUT_S,
     is_plain: bool = False,
     trust_env: bool = True,
 ) -> AsyncIterator[Call]:

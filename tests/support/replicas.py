@@ -16,9 +16,18 @@ import waypost
 from tests.support.waiting import wait_until
 from waypost._protocol import certificates
 
+SLOW_S = 0.4
+"""The duration of a "slow" response, which exceeds the hedge delays of the tests."""
+CLOSE_DELAY_S = 0.02
+"""The delay before a fault closes the connection, so that the client first reads the headers."""
+
 
 class Replicas:
-    """Whichever is asked does the next of ``faults``, or answers with the request's head."""
+    """Servers that share one list of faults. Each request consumes the next fault.
+
+    Without a fault, the response body is the request's head in lowercase. A fault is a status
+    code, a redirect target, or one of the keywords in ``_respond``.
+    """
 
     def __init__(self, faults: tuple[str, ...]) -> None:
         self.faults = list(faults)
@@ -26,11 +35,12 @@ class Replicas:
         self.requests: list[int] = []
         self.bodies: list[bytes] = []
         self.connections: dict[asyncio.Task[Any], int] = {}
-        self.go_on = asyncio.Event()
+        self.resume = asyncio.Event()
+        """Set this event to complete the responses of the faults "streams" and "waits"."""
         self.rejects_connections = False
         self.accepted = 0
         self.ignores_first = False
-        """Whether nothing is read from the first connection."""
+        """Whether the first connection is never read."""
 
     def balancer(self, **options: Any) -> waypost.Balancer:
         addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -67,24 +77,26 @@ class Replicas:
             writer.write(b"HTTP/1.1 %s\r\nContent-Type: %s\r\n" % (line, kind))
             writer.write(b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
             if fault.endswith("then closes"):
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(CLOSE_DELAY_S)
                 raise EOFError
             return
         if fault == "streams":
             writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
-            await self.go_on.wait()
+            await self.resume.wait()
             writer.write(b"1\r\nb\r\n0\r\n\r\n")
             return
         if fault.startswith("waits"):  # "waits 502" responds with that status afterwards.
-            await self.go_on.wait()
+            await self.resume.wait()
             fault = fault.removeprefix("waits").strip()
-        await asyncio.sleep({"hangs": 60, "slow": 0.4}.get(fault, 0))
-        status = f"{fault} Told" if fault[:3].isdigit() else "200 OK"
+        if fault == "hangs":
+            await asyncio.Future()
+        await asyncio.sleep(SLOW_S if fault == "slow" else 0)
+        status = f"{fault} Fault" if fault[:3].isdigit() else "200 OK"
         if "/" in fault:
             status = f"302 Found\r\nLocation: {fault}\r\nSet-Cookie: seen=1; Path=/"
         writer.write(f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n".encode())
         if fault == "breaks off":
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(CLOSE_DELAY_S)
             raise EOFError
         writer.write(body)
 
@@ -93,17 +105,18 @@ class Replicas:
 async def replicas(
     *faults: str, count: int = 3, dead: int = 0, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[Replicas]:
-    made = Replicas(faults)
+    """Run ``count`` servers, and reserve ``dead`` more ports that refuse connections."""
+    group = Replicas(faults)
     sockets = [socket.socket() for _ in range(count + dead)]
     for each in sockets:
         each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         each.bind(("127.0.0.1", 0))
-        made.ports.append(each.getsockname()[1])
+        group.ports.append(each.getsockname()[1])
     servers = [
-        await asyncio.start_server(made.serve, sock=each, ssl=tls) for each in sockets[:count]
+        await asyncio.start_server(group.serve, sock=each, ssl=tls) for each in sockets[:count]
     ]
     try:
-        yield made
+        yield group
     finally:
         # asyncio leaks a connection that it has just accepted if the server closes before the
         # handler starts, which takes a few iterations of the loop.
@@ -114,13 +127,13 @@ async def replicas(
             await asyncio.sleep(0)
         for each in (*servers, *sockets):
             each.close()
-        for task in made.connections:
+        for task in group.connections:
             task.cancel()
-        await wait_until(lambda: not made.connections, "the replicas have no connections")
+        await wait_until(lambda: not group.connections, "the replicas have no connections")
 
 
 def certified(name: str, folder: Path) -> tuple[Path, Path]:
-    """The file of an authority, and one with the key and the certificate of a server."""
+    """Write a CA certificate, and a file with a server's key and certificate. Return both paths."""
     authority, key = certificates.generate_key(), certificates.generate_key()
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
     signed = certificates.server_certificate([name], key, authority, now - day, now + day)

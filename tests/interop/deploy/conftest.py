@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.deploy.failures import Lab
-from tests.unit.integrations.conftest import shared_clients_end_with_the_test  # noqa: F401
+from tests.support.callers import reset_shared_clients  # noqa: F401
 
 
 @pytest.fixture

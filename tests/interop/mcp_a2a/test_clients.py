@@ -12,8 +12,7 @@ from tests.interop.consul.programs import python_command
 from tests.interop.deploy.fleet import fleet
 from tests.interop.deploy.trials import MCP_SERVER
 from tests.interop.program import installed
-from tests.unit.server.api.mcp_a2a.scripted import Scene
-from tests.unit.server.api.mcp_a2a.test_lists import AGENT
+from tests.support.mcp_replicas import AGENT_CARD, Scenario
 
 pytestmark = pytest.mark.timeout(400)  # the first run installs them
 
@@ -73,10 +72,10 @@ def run_js(package: str, program: str, argument: str) -> str:
 
 
 async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
-    scenario: Scene,
+    scenario: Scenario,
 ) -> None:
     await scenario.add()
-    await scenario.add("计划 b", body={"a2a": AGENT, "meta": {"mcp": "/"}})
+    await scenario.add("计划 b", body={"a2a": AGENT_CARD, "meta": {"mcp": "/"}})
 
     for file in ("ard.json", "ai-catalog.json"):
         manifest = await scenario.get(f"/.well-known/{file}")
@@ -90,7 +89,7 @@ async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
 
 
 @pytest.mark.parametrize("package", FROM_PYPI)
-async def test_a_client_from_pypi_finds_a_server(scenario: Scene, package: str) -> None:
+async def test_a_client_from_pypi_finds_a_server(scenario: Scenario, package: str) -> None:
     python, _ = await asyncio.to_thread(python_command, package, "")
     await scenario.add()
     given = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"

@@ -1,1 +1,1 @@
-from tests.unit.integrations.conftest import shared_clients_end_with_the_test  # noqa: F401
+from tests.support.callers import reset_shared_clients  # noqa: F401

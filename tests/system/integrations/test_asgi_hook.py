@@ -3,7 +3,6 @@
 import asyncio
 import select
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -21,13 +20,14 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 import waypost
-from tests.unit.integrations.replicas import until
+from tests.support.processes import Process, run_process
+from tests.support.waiting import wait_until
 from waypost._client import consumer_name
 from waypost.integrations._inbound import first_request
 
 
 @pytest.fixture(autouse=True)
-def hooks_end_with_the_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def reset_hooks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(consumer_name, "served", [])
     yield
     first_request.note_call("orders")
@@ -49,7 +49,7 @@ async def test_application_object_is_modified_in_place(framework: Callable[..., 
 
 
 @pytest.mark.parametrize("url", ["http://test", "http://127.0.0.1", "http://test:{port}"])
-async def test_test_client_is_not_mistaken_for_another_server_of_the_process(url: str) -> None:
+async def test_asgi_test_client_does_not_probe_other_servers(url: str) -> None:
     app = waypost.asgi.registered(Starlette(), "orders")
 
     with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(socket.AF_UNIX) as unix:
@@ -73,7 +73,9 @@ if not os.fork():
 assert os.wait()[1] == 0
 """
 
-    subprocess.run([sys.executable, "-c", code], check=True)
+    result = run_process([sys.executable, "-c", code])
+
+    assert result.code == 0, result.err
 
 
 def test_other_applications_of_the_class_are_unchanged() -> None:
@@ -83,7 +85,7 @@ def test_other_applications_of_the_class_are_unchanged() -> None:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_later_routes_mounts_and_middleware_work_in_a_test_client(
+def test_later_routes_mounts_and_middleware_still_work(
     backend: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     app, admin = waypost.asgi.registered(FastAPI(), "orders"), FastAPI()
@@ -115,7 +117,7 @@ async def test_invalid_middleware_fails_the_startup(
     with pytest.raises(TypeError):
         await app({"type": "lifespan"}, events.get, events.put)
     assert "startup failed" in caplog.text
-    await until(lambda: not is_registering())
+    await wait_until(lambda: not is_registering(), "the registration thread ends")
 
 
 @pytest.mark.parametrize("app", [flask.Flask("orders"), lambda: FastAPI(title="orders")])
@@ -143,7 +145,9 @@ async def test_aiohttp_test_server_is_not_registered() -> None:
 def test_aiohttp_client_does_not_import_the_server() -> None:
     code = "import sys, waypost; waypost.aiohttp; assert 'aiohttp.web' not in sys.modules"
 
-    subprocess.run([sys.executable, "-c", code], check=True)
+    result = run_process([sys.executable, "-c", code])
+
+    assert result.code == 0, result.err
 
 
 def test_hook_on_a_mounted_application_warns() -> None:
@@ -156,10 +160,9 @@ outer = waypost.asgi.registered(Starlette(), "shop", registry="static:a=127.0.0.
 outer.mount("/api", waypost.asgi.registered(Starlette(), "orders"))
 uvicorn.run(outer, port=0, log_level="error")
 """
-    command = [sys.executable, "-c", program]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
-        try:
-            assert "shop is not registered, because the registry's" in server.stderr.readline()
-            assert "not a mounted one" in server.stderr.readline()
-        finally:
-            server.kill()
+    with Process([sys.executable, "-c", program]) as server:
+        server.wait_for_stderr("not a mounted one")
+        first, second, *_ = server.err.splitlines()
+
+    assert "shop is not registered, because the registry's" in first
+    assert "not a mounted one" in second

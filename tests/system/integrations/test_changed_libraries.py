@@ -7,7 +7,6 @@ import asyncio
 import os
 import re
 import ssl
-import subprocess
 import sys
 import tempfile
 from importlib import import_module
@@ -18,7 +17,9 @@ import pytest
 
 import waypost
 from tests.support.callers import caller
+from tests.support.grpc_replicas import call_grpc, grpc_replicas
 from tests.support.paths import ROOT
+from tests.support.processes import run_process
 from tests.support.replicas import certified, replicas
 
 URL = "http://orders/items"
@@ -82,33 +83,23 @@ async def redirect_keeps_tls() -> None:
 async def grpc_write_is_not_repeated() -> None:
     import grpc
 
-    from tests.unit.integrations import test_grpc
-
     # The server's error has the text of a failed connection.
-    async with test_grpc.servers("UNAVAILABLE") as servers:
+    async with grpc_replicas("UNAVAILABLE") as servers:
         balancer = servers.balancer(idempotent=["/t.T/Get"])
-        assert await test_grpc.call("blocking", balancer, "Post") is grpc.StatusCode.UNAVAILABLE
+        assert await call_grpc("blocking", balancer, "Post") is grpc.StatusCode.UNAVAILABLE
         assert len(servers.bodies) == 1
         for _ in range(2):
-            assert await test_grpc.call("blocking", balancer, "Get") == b"x"
+            assert await call_grpc("blocking", balancer, "Get") == b"x"
         with waypost.grpc.channel("orders", balancer) as channel:
             stream = channel.stream_stream("/t.T/Many")
             assert await asyncio.to_thread(lambda: list(stream(iter([b"x"])))) == [b"x"]
 
 
 def warnings_of(modules: str, attribute: str, *scenario: str) -> list[str]:
-    command = [
-        sys.executable,
-        "-m",
-        "tests.system.integrations.renamed",
-        modules,
-        attribute,
-        *scenario,
-    ]
-    root = ROOT
-    result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
-    return result.stdout.splitlines()
+    command = [sys.executable, "-m", "tests.system.integrations.renamed", modules, attribute]
+    result = run_process([*command, *scenario], cwd=ROOT)
+    assert result.code == 0, result.err
+    return result.out.splitlines()
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 
 import waypost
 from tests.support.callers import CALLERS, caller
+from tests.support.replicas import CLOSE_DELAY_S
 
 ADAPTERS = (*CALLERS, "grpc", "grpc.aio")
 SLOW_S = 1.3
@@ -115,7 +116,7 @@ class Instances:
             response = web.StreamResponse()
             await response.prepare(request)
             await response.write(SUCCESS[:2].encode())
-            await asyncio.sleep(0.02)  # Let the headers reach the client first.
+            await asyncio.sleep(CLOSE_DELAY_S)
             if behavior == "breaks" and request.transport is not None:
                 request.transport.close()
             else:

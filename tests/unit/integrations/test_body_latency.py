@@ -54,15 +54,15 @@ def test_cancellation_counts_only_if_the_body_had_stalled(
 
 async def test_stream_can_be_drained_by_a_second_iterator() -> None:
     """The OpenAI SDK does this after the last event, to keep the connection."""
-    async with replicas("streams") as there:
-        transport = waypost.httpx2.AsyncTransport(balancer := there.balancer())
+    async with replicas("streams") as servers:
+        transport = waypost.httpx2.AsyncTransport(balancer := servers.balancer())
         async with (
             httpx2.AsyncClient(transport=transport) as client,
             client.stream("POST", "http://orders/") as response,
             aclosing(response.aiter_bytes()) as chunks,
         ):
             assert await anext(chunks) == b"a"
-            there.go_on.set()
+            servers.resume.set()
             assert [chunk async for chunk in response.stream] == [b"b"]
 
         assert [each[1] for each in balancer._router.find("orders").ended] == ["success"]

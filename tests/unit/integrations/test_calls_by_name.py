@@ -12,30 +12,30 @@ import pytest
 import waypost
 from tests.support.callers import caller
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost.balance import Endpoint
 from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/"
 
 
-async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_budget_limits_extra_load_to_a_fifth(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("waypost.integrations._outbound.route._DECAY_PER_S", 1)
-    async with replicas(*["503"] * 600) as there, caller("aiohttp", there.balancer()) as call:
+    async with replicas(*["503"] * 600) as servers, caller("aiohttp", servers.balancer()) as call:
         with waypost.explain() as reports:
             assert {(await call("GET", URL)).status for _ in range(200)} == {503}
 
-        assert len(there.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
+        assert len(servers.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
         assert reports[-1].gave_up == "the retry budget is exhausted"
 
 
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
-async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
-    async with replicas("hangs", "hangs") as there:
-        balancer = there.balancer(hedge=0.01)
+async def test_cancelled_call_ends_its_hedge(name: str) -> None:
+    async with replicas("hangs", "hangs") as servers:
+        balancer = servers.balancer(hedge=0.01)
         async with caller(name, balancer) as call:
             task = asyncio.create_task(call("GET", URL))
-            await until(lambda: len(there.requests) == 2)
+            await wait_until(lambda: len(servers.requests) == 2, "both attempts arrive")
             task.cancel()
             await asyncio.wait([task])
 
@@ -45,22 +45,23 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
             )
 
 
-async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
+async def test_stream_is_unbuffered_and_outlasts_attempt_timeout() -> None:
     import httpx
 
-    async with replicas("streams") as there:
-        transport = waypost.httpx.AsyncTransport(there.balancer(attempt_timeout=0.3))
+    async with replicas("streams") as servers:
+        transport = waypost.httpx.AsyncTransport(servers.balancer(attempt_timeout=1))
         async with (
             httpx.AsyncClient(transport=transport) as client,
             client.stream("GET", URL) as response,
         ):
             chunks = response.aiter_bytes()
             assert await anext(chunks) == b"a"
-            asyncio.get_running_loop().call_later(0.5, there.go_on.set)
+            # Send the rest after the attempt timeout has passed.
+            asyncio.get_running_loop().call_later(1.2, servers.resume.set)
             assert [chunk async for chunk in chunks] == [b"b"]
 
 
-async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
+async def test_call_is_reported_to_explain_log_and_opentelemetry(
     waypost_registry: TemporaryRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
     from opentelemetry.sdk.metrics import MeterProvider
@@ -72,8 +73,12 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
     spans, metrics, tracers = InMemorySpanExporter(), InMemoryMetricReader(), TracerProvider()
     tracers.add_span_processor(SimpleSpanProcessor(spans))
     caplog.set_level(logging.DEBUG, "waypost.integrations")
-    async with replicas("503") as there, waypost.connect() as registry, caller("requests") as call:
-        for name, port in zip("abc", there.ports, strict=True):
+    async with (
+        replicas("503") as servers,
+        waypost.connect() as registry,
+        caller("requests") as call,
+    ):
+        for name, port in zip("abc", servers.ports, strict=True):
             last = await registry.register("orders", port=port, id=name)
         await last.set_health("critical", "no database")
         end = waypost.otel.instrument(tracers, MeterProvider([metrics]))
@@ -87,11 +92,11 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
     for text in (str(report), caplog.text, span.events[0].attributes["waypost.choice"]):
         assert "c gets 0% (critical: no database)" in text
     assert span.attributes["server.service.name"] == "orders"
-    assert span.attributes["network.peer.port"] == there.requests[-1]
+    assert span.attributes["network.peer.port"] == servers.requests[-1]
     assert "waypost.call.duration" in metrics.get_metrics_data().to_json()
 
 
-def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_known_only_to_dns_is_not_a_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, _: [] if host == "typo" else [host])
     hosts = ("orders", "typo", "db", "db.waypost", "localhost", "example.com")
     for services, expected in (
@@ -103,11 +108,11 @@ def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
+    "invalid", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
 )
-def test_a_wrong_setting_is_refused_at_once_by_its_name(wrong: dict[str, object]) -> None:
-    with pytest.raises(waypost.Invalid, match=f"^The {next(iter(wrong))} option "):
-        waypost.Balancer(**wrong)
+def test_invalid_option_is_rejected_by_name(invalid: dict[str, object]) -> None:
+    with pytest.raises(waypost.Invalid, match=f"^The {next(iter(invalid))} option "):
+        waypost.Balancer(**invalid)
 
 
 def test_static_instances_need_no_registry() -> None:
@@ -121,59 +126,58 @@ def test_static_instances_need_no_registry() -> None:
         waypost.connect("static:a=h")
 
 
-async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(
+async def test_burst_escapes_hung_instance_without_retry_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("waypost.integrations._outbound.route.RETRIES_SPARE", 0)
     with socket.create_server(("127.0.0.1", 0)) as hung:
-        async with replicas(count=1) as there:
-            there.ports.append(hung.getsockname()[1])
-            async with caller("aiohttp", there.balancer(), timeout=6) as call:
+        async with replicas(count=1) as servers:
+            servers.ports.append(hung.getsockname()[1])
+            async with caller("aiohttp", servers.balancer()) as call:
                 await asyncio.gather(*(call("GET", URL) for _ in range(80)))
 
 
-async def test_a_read_of_mcp_leaves_a_replica_that_hangs() -> None:
+async def test_mcp_read_escapes_hung_replica() -> None:
     import httpx2
 
-    async with replicas("hangs") as there:
-        transport = waypost.mcp.AsyncTransport(there.balancer(hedge=0.1))
+    async with replicas("hangs") as servers:
+        transport = waypost.mcp.AsyncTransport(servers.balancer(hedge=0.1))
         async with (
-            asyncio.timeout(10),
             httpx2.AsyncClient(transport=transport, timeout=None) as client,
         ):
             assert (await client.post(URL, json={"method": "tools/list"})).status_code == 200
 
 
-async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
+async def test_copied_session_uploads_to_slow_reader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     import requests
 
     monkeypatch.setattr("waypost.integrations._outbound.balanced_call.CONNECT_S", 0.05)
-    async with replicas() as there:
+    async with replicas() as servers:
         (original := requests.Session()).mount(
-            "http://", waypost.requests.Adapter(there.balancer())
+            "http://", waypost.requests.Adapter(servers.balancer())
         )
         with copy.deepcopy(original) as session:
             upload = asyncio.get_running_loop().run_in_executor(
                 None, session.post, URL, bytes(20 << 20)
             )
-            time.sleep(0.4)  # the replicas run on this loop
+            time.sleep(0.4)  # Block the replicas' event loop for longer than CONNECT_S.
             assert (await upload).status_code == 200
 
 
-async def test_aiohttp_raises_its_own_error_and_the_next_call_is_unaffected() -> None:
+async def test_aiohttp_disconnect_does_not_affect_next_call() -> None:
     import aiohttp
 
-    async with replicas(*["closes"] * 3) as there, caller("aiohttp", there.balancer()) as call:
+    async with replicas(*["closes"] * 3) as servers, caller("aiohttp", servers.balancer()) as call:
         with pytest.raises(aiohttp.ServerDisconnectedError):
             await call("GET", URL, None, {"Idempotency-Key": "1"})
-        there.faults += ["closes"] * 3
+        servers.faults += ["closes"] * 3
         with pytest.raises(aiohttp.ServerDisconnectedError):
             await call("POST", URL, None, {"Idempotency-Key": "1"})
 
         assert (await call("POST", URL)).status == 200
-        assert len(there.requests) == 7
+        assert len(servers.requests) == 7
 
 
 async def test_policy_function_picks_every_attempt() -> None:
@@ -181,9 +185,9 @@ async def test_policy_function_picks_every_attempt() -> None:
         return min(endpoints, key=lambda each: each.instance.port)
 
     async with (
-        replicas("503") as there,
-        caller("aiohttp", there.balancer(policy=lowest_port)) as call,
+        replicas("503") as servers,
+        caller("aiohttp", servers.balancer(policy=lowest_port)) as call,
     ):
         assert (await call("GET", URL)).status == 200
 
-    assert there.requests == sorted(there.ports)[:2]
+    assert servers.requests == sorted(servers.ports)[:2]

@@ -15,7 +15,7 @@ from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
 from waypost.integrations._outbound import balanced_call, reuse
 
-each_caller = pytest.mark.parametrize("name", CALLERS)
+EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"
 
 
@@ -28,8 +28,8 @@ def unreachable_port() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-@each_caller
-async def test_no_post_is_lost_if_the_server_closes_after_event_streams(
+@EVERY_CALLER
+async def test_no_post_is_lost_if_server_closes_after_streams(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reuse, "WATCH_S", 30)
@@ -44,7 +44,7 @@ async def test_no_post_is_lost_if_the_server_closes_after_event_streams(
             assert "connection: close" in (await call("POST", URL, b"body")).text
 
 
-@each_caller
+@EVERY_CALLER
 async def test_one_lost_post_stops_reuse_after_chunked_responses(name: str) -> None:
     async with (
         replicas("chunks", "closes", "chunks", "chunks", count=1) as servers,
@@ -56,15 +56,15 @@ async def test_one_lost_post_stops_reuse_after_chunked_responses(name: str) -> N
         assert servers.accepted == 4
 
 
-@each_caller
+@EVERY_CALLER
 async def test_chunked_error_response_is_retried(name: str) -> None:
     """httpx 0.28 only closes a response whose stream has one of its own stream types."""
     async with replicas("chunks 503") as servers, caller(name, servers.balancer()) as call:
         assert "get /" in (await call("GET", URL)).text
 
 
-@each_caller
-async def test_connection_is_reused_if_the_server_keeps_it_after_streams(name: str) -> None:
+@EVERY_CALLER
+async def test_connection_is_reused_after_streams_if_kept_open(name: str) -> None:
     async with (
         replicas(*["events"] * 5, count=1) as servers,
         caller(name, servers.balancer()) as call,
@@ -75,31 +75,32 @@ async def test_connection_is_reused_if_the_server_keeps_it_after_streams(name: s
         assert servers.accepted == 1
 
 
-@each_caller
-async def test_upload_leaves_an_unreachable_instance_after_the_connect_timeout(
+@EVERY_CALLER
+async def test_upload_is_retried_after_connect_timeout(
     name: str, unreachable_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(balanced_call, "CONNECT_S", 0.1)
     async with replicas(count=1) as servers:
         addresses = f"localhost:{unreachable_port},localhost:{servers.ports[0]}"
         balancer = waypost.Balancer(f"static:orders={addresses}", policy="round_robin")
-        async with caller(name, balancer, timeout=60) as call, asyncio.timeout(10):
+        async with caller(name, balancer, timeout=3_600) as call:
             for _ in range(2):
                 assert (await call("POST", URL, bytes(100_000))).status == 200
 
 
-@each_caller
+@EVERY_CALLER
 async def test_slow_name_lookup_is_not_a_connect_timeout(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look_up = socket.getaddrinfo
 
-    def slowly(host: Any, *arguments: Any, **options: Any) -> Any:
+    def look_up_slowly(host: Any, *arguments: Any, **options: Any) -> Any:
+        # The lookup takes longer than CONNECT_S.
         time.sleep(0.6 if host in ("localhost", b"localhost") else 0)
         return look_up(host, *arguments, **options)
 
     monkeypatch.setattr(balanced_call, "CONNECT_S", 0.5)
-    monkeypatch.setattr(socket, "getaddrinfo", slowly)
+    monkeypatch.setattr(socket, "getaddrinfo", look_up_slowly)
     async with replicas() as servers:
         addresses = ",".join(f"localhost:{port}" for port in servers.ports)
         async with caller(name, waypost.Balancer(f"static:orders={addresses}")) as call:
@@ -117,6 +118,7 @@ async def test_grpc_leaves_an_unreachable_instance(unreachable_port: int) -> Non
     try:
         async with waypost.grpc.aio.channel("orders", balancer) as channel:
             for _ in range(2):
+                # The deadline is shorter than gRPC's own connect timeout of 20 s.
                 with pytest.raises(grpc.RpcError) as raised:
                     await channel.unary_unary("/shop.Orders/Missing")(b"", timeout=15)
                 assert raised.value.code() == grpc.StatusCode.UNIMPLEMENTED

@@ -1,9 +1,7 @@
 """Tests for the blocking and asyncio gRPC channels, using real servers."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,68 +11,12 @@ from grpc import StatusCode
 
 import waypost
 import waypost.testing
-from tests.support.replicas import Replicas, certified, replicas
-from tests.unit.integrations.replicas import until
-
-KINDS = pytest.mark.parametrize("kind", ["blocking", "aio"])
-
-
-@asynccontextmanager
-async def servers(*faults: str, dead: int = 0, tls: Any = None) -> AsyncIterator[Replicas]:
-    async def one(request: bytes, context: Any) -> bytes:
-        there.bodies.append(request)
-        fault = there.faults.pop(0) if there.faults else ""
-        if fault == "hangs":
-            await asyncio.Future()
-        if fault == "waits":
-            await there.go_on.wait()
-        elif fault:
-            await context.abort(StatusCode[fault], "failed to connect to all addresses, further on")
-        context.set_trailing_metadata([("own", "kept")])
-        return request
-
-    async def many(requests: Any, context: Any) -> AsyncIterator[bytes]:
-        async for request in requests:
-            yield request
-
-    methods = dict.fromkeys(("Get", "Post"), grpc.unary_unary_rpc_method_handler(one))
-    methods["Many"] = grpc.stream_stream_rpc_method_handler(many)
-    server = grpc.aio.server(
-        handlers=[grpc.method_handlers_generic_handler("t.T", methods)],
-        interceptors=[waypost.grpc.aio.LoadInterceptor()],
-    )
-    async with replicas(*faults, count=0, dead=dead) as there:
-        for host in ("127.0.0.1:0",) * 2:
-            there.ports.append(
-                server.add_secure_port(host, tls) if tls else server.add_insecure_port(host)
-            )
-        await server.start()
-        try:
-            yield there
-        finally:
-            await server.stop(0)
+from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas
+from tests.support.replicas import certified
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 
-async def call(
-    kind: str, balancer: waypost.Balancer, path: str, name: str = "orders", **options: Any
-) -> bytes | StatusCode:
-    try:
-        if kind == "aio":
-            async with waypost.grpc.aio.channel(name, balancer, **options) as channel:
-                return await channel.unary_unary(f"/t.T/{path}")(b"x", timeout=20)
-        with waypost.grpc.channel(name, balancer, **options) as channel:
-            intercepted = grpc.intercept_channel(channel, PassOn())
-            return await asyncio.to_thread(intercepted.unary_unary(f"/t.T/{path}"), b"x", 20)
-    except grpc.RpcError as error:
-        return error.code()
-
-
-class PassOn(grpc.UnaryUnaryClientInterceptor):
-    def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
-        return continuation(details, request)
-
-
-@KINDS
+@EVERY_CHANNEL
 @pytest.mark.parametrize(
     ("path", "fault", "sent"),
     [
@@ -84,36 +26,38 @@ class PassOn(grpc.UnaryUnaryClientInterceptor):
         ("Post", "UNAVAILABLE", 1),
     ],
 )
-async def test_only_an_idempotent_call_that_failed_is_sent_again(
+async def test_only_failed_idempotent_call_is_retried(
     kind: str, path: str, fault: str, sent: int
 ) -> None:
-    async with servers(fault) as there:
-        balancer = there.balancer(idempotent=["*/Get"], hedge=0.3 if fault == "hangs" else 60)
-        outcome = await call(kind, balancer, path)
+    async with grpc_replicas(fault) as servers:
+        balancer = servers.balancer(idempotent=["*/Get"], hedge=0.3 if fault == "hangs" else 60)
+        outcome = await call_grpc(kind, balancer, path)
 
         assert outcome == (b"x" if sent == 2 else StatusCode[fault])
-        assert len(there.bodies) == sent
+        assert len(servers.bodies) == sent
 
 
-@KINDS
-async def test_a_call_that_found_no_connection_goes_elsewhere(kind: str) -> None:
-    async with servers(dead=2) as there:
-        balancer = there.balancer(policy="round_robin")
+@EVERY_CHANNEL
+async def test_unsent_call_is_retried_on_another_instance(kind: str) -> None:
+    async with grpc_replicas(dead=2) as servers:
+        balancer = servers.balancer(policy="round_robin")
 
-        assert [await call(kind, balancer, "Post") for _ in range(4)] == [b"x"] * 4
-        assert await call(kind, balancer, "Post", "unknown") == StatusCode.UNAVAILABLE
+        assert [await call_grpc(kind, balancer, "Post") for _ in range(4)] == [b"x"] * 4
+        assert await call_grpc(kind, balancer, "Post", "unknown") == StatusCode.UNAVAILABLE
 
 
-@KINDS
-async def test_a_certificate_is_verified_for_the_name(kind: str, tmp_path: Path) -> None:
+@EVERY_CHANNEL
+async def test_certificate_is_verified_for_service_name(kind: str, tmp_path: Path) -> None:
     ca, own = map(Path.read_bytes, certified("orders", tmp_path))
-    async with servers(tls=grpc.ssl_server_credentials([(own, own)])) as there:
+    async with grpc_replicas(tls=grpc.ssl_server_credentials([(own, own)])) as servers:
         trust = grpc.ssl_channel_credentials(ca)
         for name, outcome in (("orders", b"x"), ("billing", StatusCode.UNAVAILABLE)):
-            assert await call(kind, there.balancer(), "Get", name, credentials=trust) == outcome
+            assert (
+                await call_grpc(kind, servers.balancer(), "Get", name, credentials=trust) == outcome
+            )
 
 
-def test_a_method_is_idempotent_if_its_proto_says_so() -> None:
+def test_idempotency_is_read_from_proto_options() -> None:
     from google.protobuf import descriptor_pb2, descriptor_pool
 
     types = {"input_type": "M", "output_type": "M"}
@@ -136,10 +80,10 @@ def test_a_method_is_idempotent_if_its_proto_says_so() -> None:
         ]
 
 
-async def test_calls_of_aio_have_streams_trailers_and_a_status() -> None:
+async def test_aio_channel_supports_streams_trailers_and_status() -> None:
     async with (
-        servers("NOT_FOUND") as there,
-        waypost.grpc.aio.channel("orders", there.balancer()) as channel,
+        grpc_replicas("NOT_FOUND") as servers,
+        waypost.grpc.aio.channel("orders", servers.balancer()) as channel,
     ):
         get = channel.unary_unary("/t.T/Get")
         assert await get(b"").code() == StatusCode.NOT_FOUND
@@ -157,19 +101,19 @@ async def test_calls_of_aio_have_streams_trailers_and_a_status() -> None:
         assert await stream.code() == StatusCode.CANCELLED
 
 
-async def test_blocking_calls_have_streams_and_futures() -> None:
+async def test_blocking_channel_supports_streams_and_futures() -> None:
     def use(balancer: waypost.Balancer) -> None:
         with waypost.grpc.channel("orders", balancer) as channel:
-            grpc.channel_ready_future(channel).result(10)
+            grpc.channel_ready_future(channel).result(TIMEOUT_S)
             assert channel.unary_unary("/t.T/Get").future(b"a").result() == b"a"
             assert channel.stream_unary("/t.T/Many")(iter([b"a"])) == b"a"
             assert list(channel.stream_stream("/t.T/Many")(iter([b"a", b"b"]))) == [b"a", b"b"]
 
-    async with servers() as there:
-        await asyncio.to_thread(use, there.balancer())
+    async with grpc_replicas() as servers:
+        await asyncio.to_thread(use, servers.balancer())
 
 
-def test_the_binary_trailer_is_an_orca_load_report() -> None:
+def test_binary_trailer_is_an_orca_load_report() -> None:
     from xds.data.orca.v3.orca_load_report_pb2 import OrcaLoadReport
 
     load = waypost.grpc.aio.LoadInterceptor()
@@ -182,32 +126,32 @@ def test_the_binary_trailer_is_an_orca_load_report() -> None:
     assert report.eps > 0
 
 
-async def test_a_blocking_call_leaves_a_hung_or_dead_host_and_a_dropped_stream_ends() -> None:
-    async with servers("hangs", dead=1) as there:
-        hosts = ",".join(f"localhost:{port}" for port in there.ports)
+async def test_blocking_calls_escape_bad_hosts_and_end_when_dropped() -> None:
+    async with grpc_replicas("hangs", dead=1) as servers:
+        hosts = ",".join(f"localhost:{port}" for port in servers.ports)
         balancer = waypost.Balancer(
-            f"static:orders={hosts}", policy="round_robin", idempotent=["*/Get"]
+            f"static:orders={hosts}", policy="round_robin", idempotent=["*/Get"], hedge=0.3
         )
         with waypost.grpc.channel("orders", balancer) as channel:
-            await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"", 2)
+            await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"", TIMEOUT_S)
             for _ in range(6):
                 await asyncio.to_thread(
-                    channel.unary_unary("/t.T/Post"), b"", 5, wait_for_ready=True
+                    channel.unary_unary("/t.T/Post"), b"", TIMEOUT_S, wait_for_ready=True
                 )
-            there.faults.append("hangs")
+            servers.faults.append("hangs")
             channel.unary_stream("/t.T/Get")(b"")
-            await until(
+            await wait_until(
                 lambda: (
                     not any(
                         each.in_flight
                         for each in balancer._router.find("orders").service.pool.endpoints
                     )
                 ),
-                5,
+                "no call is in flight",
             )
 
 
-async def test_synchronous_server_is_registered_and_measured_until_it_stops() -> None:
+async def test_blocking_server_is_registered_and_measured() -> None:
     def respond(request: bytes, context: grpc.ServicerContext) -> bytes:
         return request or context.abort(StatusCode.UNAVAILABLE, "empty")
 
@@ -228,7 +172,9 @@ async def test_synchronous_server_is_registered_and_measured_until_it_stops() ->
                 asyncio.to_thread(waypost.grpc.serve, server, "orders", **options)
             )
             try:
-                await until(lambda: client.service("orders").instances)
+                await wait_until(
+                    lambda: client.service("orders").instances, "the server is registered"
+                )
                 get: Any = channel.unary_unary("/t.T/Get")
                 assert "endpoint-load-metrics" in await get(b"x").trailing_metadata()
                 assert await get(b"").code() == StatusCode.UNAVAILABLE
@@ -237,4 +183,6 @@ async def test_synchronous_server_is_registered_and_measured_until_it_stops() ->
                 await serving
 
             assert (load._meter.completed, load._meter.failed) == (1, 1)
-            await until(lambda: not client.service("orders").instances)
+            await wait_until(
+                lambda: not client.service("orders").instances, "the server is deregistered"
+            )

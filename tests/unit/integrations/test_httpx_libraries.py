@@ -8,7 +8,7 @@ import pytest
 
 import waypost
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("library", ["httpx", "httpx2"])
@@ -30,7 +30,7 @@ async def test_any_transport_serves_any_client(library: str, adapter: str, kind:
         assert [(type(each), each.status_code) for each in responses] == [
             (module.Response, 200)
         ] * 4
-        await until(lambda: not servers.connections)
+        await wait_until(lambda: not servers.connections, "all connections are closed")
 
 
 def test_request_of_an_unknown_library_is_refused() -> None:

@@ -9,8 +9,9 @@ import pytest
 
 import waypost
 from tests.support.callers import CALLERS, caller
+from tests.support.ports import free_port
 from tests.support.replicas import replicas
-from tests.unit.test_simple import App
+from tests.support.waiting import poll_until
 from waypost._balance import pool
 from waypost._client.blocking import current_core
 from waypost._client.core import SWEEP_S, ClientCore
@@ -39,15 +40,7 @@ def idle(core: ClientCore, seconds: float) -> None:
         client_loop_of(core).call(core.sweep)
 
 
-def wait_until_disconnected(core: ClientCore) -> None:
-    async def disconnected() -> None:
-        while core.views.connection is not None:
-            await asyncio.sleep(0.001)
-
-    client_loop_of(core).wait(asyncio.wait_for(disconnected(), 20))
-
-
-def test_unused_services_are_released_and_empty_ones_first(
+def test_unused_services_are_released_empty_ones_first(
     client: waypost.BlockingRegistry,
 ) -> None:
     for name in ("orders", "gone-1", "gone-2"):
@@ -86,7 +79,7 @@ def test_call_in_flight_keeps_the_watch(client: waypost.BlockingRegistry) -> Non
     assert client.status().watchers == 1
 
 
-async def test_asyncio_handle_holds_its_service_until_it_is_dropped(
+async def test_asyncio_handle_keeps_its_watch_until_dropped(
     server: TemporaryRegistry,
 ) -> None:
     async with waypost.connect(server.address, cache_dir=None) as client:
@@ -103,7 +96,7 @@ async def test_asyncio_handle_holds_its_service_until_it_is_dropped(
 
 
 @pytest.mark.parametrize("idle_before_s", [0, IDLE_S])
-def test_instances_survive_an_outage_whether_or_not_the_watch_was_released(
+def test_idle_service_keeps_its_instances_in_an_outage(
     server: TemporaryRegistry, client: waypost.BlockingRegistry, idle_before_s: float
 ) -> None:
     core = current_core(client)
@@ -111,22 +104,22 @@ def test_instances_survive_an_outage_whether_or_not_the_watch_was_released(
     idle(core, idle_before_s)
 
     server.stop()
-    wait_until_disconnected(core)
+    poll_until(lambda: core.views.connection is None, "the client is disconnected")
     idle(core, IDLE_S)
 
     assert client.service("orders").pick().port == 1
 
 
 @pytest.mark.parametrize("name", CALLERS)
-async def test_integration_frees_an_idle_service_and_finds_it_again(
+async def test_adapter_frees_idle_service_and_finds_it_again(
     name: str, server: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(instance_pools, "SWEEP_S", 0)
     # Treat every call as fast, so that the second one takes the path that records no outcome.
     monkeypatch.setattr(pool, "KNOWN_S", 60)
     monkeypatch.setattr(balanced_call, "KNOWN_S", 60)
-    async with replicas() as there, waypost.connect(server.address, cache_dir=None) as client:
-        await client.register("orders", port=there.ports[0])
+    async with replicas() as servers, waypost.connect(server.address, cache_dir=None) as client:
+        await client.register("orders", port=servers.ports[0])
         balancer = waypost.Balancer(client)
         async with caller(name, balancer) as call:
             for _ in range(2):
@@ -141,18 +134,20 @@ async def test_integration_frees_an_idle_service_and_finds_it_again(
             assert first() is None
 
 
-def test_plain_consumer_releases_its_watch_and_can_still_fail_over() -> None:
-    app = App()
-    with (
-        waypost.ServiceRegistry(embedded=True) as plain,
-        waypost.ServiceConsumer("orders", plain) as consumer,
-    ):
-        plain.register("orders", "http://127.0.0.1:9")
-        url = consumer.get_service_url()
+async def test_simple_consumer_fails_over_after_releasing_its_watch() -> None:
+    def call_after_idling(port: int) -> int:
+        with (
+            waypost.ServiceRegistry(embedded=True) as simple,
+            waypost.ServiceConsumer("orders", simple) as consumer,
+        ):
+            simple.register("orders", f"http://127.0.0.1:{free_port()}")
+            url = consumer.get_service_url()
 
-        idle(current_core(plain._client), IDLE_S)
-        assert plain._client.status().watchers == 0
+            idle(current_core(simple._client), IDLE_S)
+            assert simple._client.status().watchers == 0
 
-        plain.register("orders", app.url)
-        assert consumer.call_service(url).status_code == 200
-    app.close()
+            simple.register("orders", f"http://127.0.0.1:{port}")
+            return consumer.call_service(url).status_code
+
+    async with replicas(count=1) as servers:
+        assert await asyncio.to_thread(call_after_idling, servers.ports[0]) == 200

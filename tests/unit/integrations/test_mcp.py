@@ -66,7 +66,7 @@ async def test_follow_up_goes_to_the_same_replica(
     assert len({response.headers["replica"] for response in responses}) == 1
 
 
-async def test_stream_resumes_on_its_replica_until_newer_ids_evict_it(
+async def test_stream_resumes_on_its_replica_until_id_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("waypost.integrations._outbound.mcp_affinity.HANDLES_MAX", 1)
@@ -112,7 +112,7 @@ def test_events_are_parsed_across_chunks() -> None:
     assert [event for byte in stream for event in parser.feed(bytes([byte]))] == [("1", b"{\n}")]
 
 
-async def test_hook_admits_own_hosts_but_not_browsers_or_other_domains() -> None:
+async def test_hook_admits_only_own_hosts_without_foreign_origin() -> None:
     from mcp.server import MCPServer
 
     server = MCPServer("tools", log_level="ERROR")

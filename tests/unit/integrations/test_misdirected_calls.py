@@ -15,9 +15,9 @@ from aiohttp.test_utils import TestServer
 
 import waypost
 from tests.support.callers import CALLERS, caller
-from tests.support.ports import free_ports
+from tests.support.grpc_replicas import call_grpc
+from tests.support.ports import free_port
 from tests.support.replicas import replicas
-from tests.unit.integrations.test_grpc import call as call_grpc
 from waypost.integrations._inbound import target_check
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.target_check import HookedService, rejected_target
@@ -42,7 +42,7 @@ async def hooked(*names: str, handler: Any = None) -> AsyncIterator[tuple[int, l
 
     app = web.Application(client_max_size=1 << 24)
     app.router.add_route("*", "/", handler or record)
-    (port,) = free_ports(1)
+    port = free_port()
     for name in names:
         waypost.aiohttp.registered(app, name, registry=NO_REGISTRY, port=port)
     async with TestServer(app, port=port):
@@ -132,7 +132,7 @@ async def test_application_with_two_hooks_accepts_both_names(names: tuple[str, s
         assert (await call("POST", "http://orders/", b"1")).status == 200
 
 
-async def test_name_that_the_process_registers_is_accepted_until_it_leaves() -> None:
+async def test_name_is_accepted_while_the_process_registers_it() -> None:
     async with (
         waypost.testing.registry() as registry,
         waypost.connect(registry.address, cache_dir=None) as client,
@@ -206,7 +206,7 @@ def test_call_for_an_earlier_server_in_the_process_is_rejected() -> None:
     assert rejected_target("search", "stock@127.0.0.1:8000", 8000)
 
 
-def test_server_bound_to_one_address_accepts_a_target_at_another() -> None:
+def test_bound_server_accepts_target_at_another_address() -> None:
     hook = HookedService("search", None, None)
     hook.socket = Listening("127.0.0.1", 8000)
 

@@ -19,6 +19,7 @@ from aiohttp import test_utils, web
 from starlette.applications import Starlette
 
 import waypost
+from tests.support.waiting import poll_until
 from waypost._client import consumer_name, own_host
 from waypost.integrations._inbound import first_request, measured_apps, own_address, own_sockets
 from waypost.integrations._inbound.load_meter import LoadMeter
@@ -33,7 +34,7 @@ from waypost.integrations._inbound.own_address import (
 
 
 @pytest.fixture(autouse=True)
-def hooks_end_with_the_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def reset_hooks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(consumer_name, "served", [])
     yield
     for service in ("orders", "shop"):
@@ -57,19 +58,21 @@ def wsgi_server(*services: str, app: Any = not_found) -> Iterator[int]:
             server.shutdown()
 
 
+def run_search(search: AddressSearch) -> Listening:
+    """Repeat the search until it returns an address instead of a reason for the delay."""
+    return poll_until(lambda: isinstance(found := search(), Listening) and found, "a port is found")
+
+
 def port_of(service: str) -> int:
-    search = AddressSearch(None, service)
-    while isinstance(found := search(), str):
-        pass
-    return found.port
+    return run_search(AddressSearch(None, service)).port
 
 
-def test_each_application_of_a_process_is_found_at_its_own_port() -> None:
+def test_each_application_is_found_at_its_own_port() -> None:
     with wsgi_server("orders", "shop") as orders, wsgi_server("账单") as billing:
         assert [*map(port_of, ["orders", "shop", "账单"])] == [orders, orders, billing]
 
 
-def test_plaintext_server_of_another_application_gets_no_tls_handshake(
+def test_foreign_plaintext_server_gets_no_tls_handshake(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with wsgi_server():
@@ -79,7 +82,7 @@ def test_plaintext_server_of_another_application_gets_no_tls_handshake(
 
 
 @pytest.mark.parametrize("service", ["orders", "shop", "billing"])
-async def test_async_hooks_respond_only_to_probes_for_their_services(service: str) -> None:
+async def test_async_hooks_respond_only_to_their_own_probes(service: str) -> None:
     asgi, aiohttp = Starlette(), web.Application()
     for name in ("orders", "shop"):
         waypost.asgi.registered(asgi, name)
@@ -103,7 +106,7 @@ def test_loopback_socket_is_private(host: str) -> None:
 
 @pytest.mark.parametrize("has_global", [True, False])
 @pytest.mark.parametrize(("is_dual", "expected"), [(False, "::1"), (True, "127.0.0.1")])
-def test_server_without_ipv4_is_registered_at_an_ipv6_address(
+def test_ipv6_only_server_registers_ipv6_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_dual: bool, expected: str, has_global: bool
 ) -> None:
     (addresses := tmp_path / "if_inet6").write_text(f"{1:032x} 01 80 00 80 eth0\n" * has_global)
@@ -116,7 +119,7 @@ def test_server_without_ipv4_is_registered_at_an_ipv6_address(
         assert own_host.default_host(connection, server.getsockname()[1]) == expected
 
 
-def test_server_without_ipv4_is_reported_on_a_machine_without_ipv6(
+def test_ipv6_only_server_without_ipv6_address_is_reported(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(own_host, "_global_ipv6_addresses", list)
@@ -140,7 +143,7 @@ def without_own_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("without_own_sockets")
 @pytest.mark.parametrize("evidence", ["imported", "loaded", "started"])
 @pytest.mark.parametrize("arrives_here", [True, False])
-def test_port_of_a_proxy_is_used_only_if_the_probe_arrives_in_this_process(
+def test_proxy_port_is_used_only_if_probe_reaches_process(
     monkeypatch: pytest.MonkeyPatch, evidence: Any, arrives_here: bool
 ) -> None:
     monkeypatch.setattr(own_address, "_probed", set[str]())
@@ -222,7 +225,7 @@ def responding(status: str, *headers: tuple[str, str]) -> Any:
 
 @pytest.mark.usefixtures("without_own_sockets")
 @pytest.mark.parametrize("status", ["401 Unauthorized", "502 Bad Gateway"])
-def test_server_that_hides_the_hook_uses_a_proxy_that_has_a_server(
+def test_hidden_hook_accepts_proxy_unless_bad_gateway(
     monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
     with (
@@ -244,7 +247,7 @@ def test_script_with_a_metrics_server_is_not_reported(monkeypatch: pytest.Monkey
         assert AddressSearch(None, "orders")() == ""
 
 
-def test_named_public_host_is_used_without_a_second_loopback_address(
+def test_public_host_name_works_with_one_loopback_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # macOS assigns only 127.0.0.1 to its loopback interface.
@@ -271,9 +274,7 @@ def test_proxy_is_probed_again_after_a_bad_gateway(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(own_address, "own_addresses", set)  # Another process owns the port.
     with make_server("127.0.0.1", 0, proxy) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        search = AddressSearch(server.server_port, "shop")
-        while isinstance(found := search(), str):
-            pass
+        found = run_search(AddressSearch(server.server_port, "shop"))
         server.shutdown()
 
     assert found == Listening("", server.server_port, is_own=False)

@@ -14,7 +14,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost.simple import ServiceConsumer, ServiceRegistry
 from waypost.testing._registry import TemporaryRegistry
 
@@ -93,8 +93,8 @@ async def orders(
             reached, faults = list[int](), list[str]()
             ports = await stack.enter_async_context(grpc_servers(reached, faults))
         else:
-            there = await stack.enter_async_context(replicas(count=len(IDS)))
-            ports, reached, faults = there.ports, there.requests, there.faults
+            servers = await stack.enter_async_context(replicas(count=len(IDS)))
+            ports, reached, faults = servers.ports, servers.requests, servers.faults
         for id_, port in zip(IDS, ports, strict=True):
             await registry.register("orders", host="127.0.0.1", port=port, id=id_, version=id_[:-2])
         call = await open_client(name, stack, **options)
@@ -124,7 +124,7 @@ async def test_calls_follow_the_split(name: str, calls: int, registry: waypost.R
 
 
 @pytest.mark.parametrize("name", ADAPTERS)
-async def test_a_header_pins_every_attempt(name: str, registry: waypost.Registry) -> None:
+async def test_header_pins_every_attempt(name: str, registry: waypost.Registry) -> None:
     await registry.split("orders", {"old": 100}, allows_pinning=True)
     header = "waypost-version" if name.startswith("grpc") else "Waypost-Version"
     async with orders(name, registry) as (send, faults):
@@ -137,7 +137,7 @@ async def test_a_header_pins_every_attempt(name: str, registry: waypost.Registry
 
 
 @pytest.mark.parametrize("name", BALANCED)
-async def test_a_key_leads_to_the_same_instance_in_every_client(
+async def test_key_reaches_same_instance_in_every_client(
     name: str, registry: waypost.Registry
 ) -> None:
     async with orders(name, registry, policy="affinity", key="X-User") as (send, faults):
@@ -151,7 +151,7 @@ async def test_a_key_leads_to_the_same_instance_in_every_client(
 
 
 @pytest.mark.parametrize("name", BALANCED)
-async def test_a_key_function_sees_the_same_request_in_every_client(
+async def test_key_function_gets_same_request_in_every_client(
     name: str, registry: waypost.Registry
 ) -> None:
     requests: list[waypost.CallRequest] = []
@@ -172,12 +172,12 @@ async def test_a_key_function_sees_the_same_request_in_every_client(
 
 
 @pytest.mark.parametrize("options", [{"key": "x-user"}, {"policy": "affinity"}])
-def test_a_key_and_the_affinity_policy_need_each_other(options: dict[str, Any]) -> None:
+def test_key_and_affinity_policy_require_each_other(options: dict[str, Any]) -> None:
     with pytest.raises(waypost.Invalid, match="affinity"):
         waypost.Balancer(**options)
 
 
-async def test_views_follow_changes_of_the_split_unless_they_filter_by_version(
+async def test_views_without_version_filter_follow_the_split(
     registry: waypost.Registry,
 ) -> None:
     for id_ in IDS:
@@ -191,10 +191,10 @@ async def test_views_follow_changes_of_the_split_unless_they_filter_by_version(
 
     for version in ("old", "new"):
         await registry.split("orders", {version: 100})
-        await until(lambda: versions() == {version})  # noqa: B023
+        await wait_until(lambda: versions() == {version}, "the picks follow the split")  # noqa: B023
         assert filtered.pick().version == "next"
     await registry.remove_split("orders")
-    await until(lambda: len(versions()) == 3)
+    await wait_until(lambda: len(versions()) == 3, "the picks reach all versions")
 
 
 def test_blocking_picks_follow_the_split_and_the_key(waypost_registry: TemporaryRegistry) -> None:
@@ -213,11 +213,11 @@ def test_blocking_picks_follow_the_split_and_the_key(waypost_registry: Temporary
             assert simple.get_service("orders", "affinity", key=key).endswith(f":{instance.port}")
 
 
-async def test_a_call_that_needs_tls_chooses_the_version_first(registry: waypost.Registry) -> None:
-    async with replicas(count=0, dead=1) as there, caller("aiohttp") as call:
+async def test_https_call_chooses_the_version_first(registry: waypost.Registry) -> None:
+    async with replicas(count=0, dead=1) as servers, caller("aiohttp") as call:
         for id_ in IDS:
             meta = {"scheme": "https"} if id_.endswith("-0") else {}
-            where = {"host": "127.0.0.1", "port": there.ports[0]}
+            where = {"host": "127.0.0.1", "port": servers.ports[0]}
             await registry.register("orders", **where, id=id_, version=id_[:-2], meta=meta)
         await registry.split("orders", {"new": 100})
         with waypost.explain() as reports, pytest.raises(OSError, match="connect"):
@@ -227,14 +227,14 @@ async def test_a_call_that_needs_tls_chooses_the_version_first(registry: waypost
     assert (first, sorted(others)) == ("new-0", ["new-1", "new-2"])
 
 
-async def test_a_call_that_needs_tls_keeps_to_the_split_and_retries_on_tls(
+async def test_https_call_follows_split_and_retries_on_tls(
     registry: waypost.Registry,
 ) -> None:
     """A canary that is the first to declare TLS must not receive all calls."""
-    async with replicas(count=0, dead=1) as there, caller("aiohttp") as call:
+    async with replicas(count=0, dead=1) as servers, caller("aiohttp") as call:
         for id_ in ("old-0", "old-1", "new-0"):
             meta = {"scheme": "https"} if id_ == "new-0" else {}
-            where = {"host": "127.0.0.1", "port": there.ports[0]}
+            where = {"host": "127.0.0.1", "port": servers.ports[0]}
             await registry.register("orders", **where, id=id_, version=id_[:-2], meta=meta)
         await registry.split("orders", {"old": 99.9999, "new": 0.0001})
         with waypost.explain() as reports, pytest.raises(OSError, match="connect"):

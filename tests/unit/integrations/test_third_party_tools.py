@@ -11,8 +11,9 @@ import requests
 import urllib3
 
 import waypost
+from tests.support.grpc_replicas import grpc_replicas
 from tests.support.replicas import replicas
-from tests.unit.integrations.test_grpc_outcomes import servers
+from tests.support.waiting import TIMEOUT_S
 
 
 class Tracer(grpc.UnaryUnaryClientInterceptor, grpc.UnaryStreamClientInterceptor):
@@ -39,21 +40,21 @@ async def test_tracer_that_patches_grpc_sees_each_call_once(
         return grpc.intercept_channel(create(*arguments, **options), tracer)
 
     monkeypatch.setattr(grpc, "insecure_channel", traced)
-    async with servers("hangs", dead=1) as there:
-        balancer = there.balancer(idempotent=["*/Get"], hedge=0.1)
+    async with grpc_replicas("hangs", dead=1) as servers:
+        balancer = servers.balancer(idempotent=["*/Get"], hedge=0.1)
         with waypost.grpc.channel("orders", balancer) as channel:
-            assert await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"x", 20) == b"x"
-            stream = channel.unary_stream("/t.T/Many")(b"x")
+            assert await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"x", TIMEOUT_S) == b"x"
+            stream = channel.unary_stream("/t.T/Twice")(b"x")
             assert await asyncio.to_thread(list, stream) == [b"x", b"x"]
 
-    assert tracer.methods == ["/t.T/Get", "/t.T/Many"]
+    assert tracer.methods == ["/t.T/Get", "/t.T/Twice"]
 
 
-async def test_grpc_method_takes_positional_options_and_raises_grpcs_errors() -> None:
-    async with servers() as there:
-        with waypost.grpc.channel("orders", there.balancer()) as channel:
+async def test_grpc_method_keeps_signature_and_errors() -> None:
+    async with grpc_replicas() as servers:
+        with waypost.grpc.channel("orders", servers.balancer()) as channel:
             post: Any = channel.unary_unary("/t.T/Post")
-            options = 20, None, None, True, grpc.Compression.Gzip
+            options = TIMEOUT_S, None, None, True, grpc.Compression.Gzip
             assert await asyncio.to_thread(post, b"x", *options) == b"x"
             # Older versions of grpcio raise ValueError.
             with waypost.explain() as calls, pytest.raises((grpc.RpcError, ValueError)):
@@ -78,7 +79,10 @@ async def test_generated_google_client_can_add_its_interceptor() -> None:
         async def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
             return await continuation(details, request + b" logged")
 
-    async with servers() as there, waypost.grpc.aio.channel("orders", there.balancer()) as channel:
+    async with (
+        grpc_replicas() as servers,
+        waypost.grpc.aio.channel("orders", servers.balancer()) as channel,
+    ):
         channel._unary_unary_interceptors.append(Logger())
 
         assert await channel.unary_unary("/t.T/Post")(b"x") == b"x logged"
@@ -92,8 +96,8 @@ async def test_calls_survive_a_clock_that_goes_backward(monkeypatch: pytest.Monk
         return now_ns[0]
 
     monkeypatch.setattr(time, "monotonic_ns", clock_ns)
-    async with replicas(count=1) as there:
-        with waypost.urllib3.PoolManager(there.balancer()) as manager:
+    async with replicas(count=1) as servers:
+        with waypost.urllib3.PoolManager(servers.balancer()) as manager:
             for _ in range(4):
                 assert (await asyncio.to_thread(manager.request, "GET", "http://orders/")).data
 
@@ -108,9 +112,9 @@ async def test_hooks_of_an_adapter_subclass_apply_to_services() -> None:
             response.reason = "Cached"
             return response
 
-    async with replicas() as there:
+    async with replicas() as servers:
         with requests.Session() as session:
-            session.mount("http://", Custom(there.balancer()))
+            session.mount("http://", Custom(servers.balancer()))
             response = await asyncio.to_thread(session.get, "http://orders/")
 
     assert (response.reason, "signed: yes" in response.text) == ("Cached", True)
@@ -122,8 +126,8 @@ async def test_stub_for_urllib3s_connections_is_used(monkeypatch: pytest.MonkeyP
             raise LookupError("The cassette has no such request.")
 
     monkeypatch.setattr(urllib3.HTTPConnectionPool, "ConnectionCls", Stub)
-    async with replicas() as there:
-        with waypost.urllib3.PoolManager(there.balancer()) as manager, pytest.raises(LookupError):
+    async with replicas() as servers:
+        with waypost.urllib3.PoolManager(servers.balancer()) as manager, pytest.raises(LookupError):
             await asyncio.to_thread(manager.request, "GET", "http://orders/")
 
 
@@ -136,5 +140,5 @@ async def test_httpx_calls_by_name_on_trio(name: str) -> None:
         async with library.AsyncClient(transport=transport) as client:
             return (await client.get("http://orders/")).status_code
 
-    async with replicas("500", "events", dead=1) as there:
-        assert await asyncio.to_thread(trio.run, get, there.balancer()) == 200
+    async with replicas("500", "events", dead=1) as servers:
+        assert await asyncio.to_thread(trio.run, get, servers.balancer()) == 200

@@ -19,7 +19,7 @@ from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceRegistry
 
 pytestmark = pytest.mark.usefixtures("waypost_registry")
-each_caller = pytest.mark.parametrize("name", CALLERS)
+EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 
 
 @asynccontextmanager
@@ -38,7 +38,7 @@ async def mixed(folder: Path, **meta: str) -> AsyncIterator[tuple[Replicas, Repl
         yield plain, secure, waypost.Balancer(registry, policy="round_robin"), str(ca)
 
 
-@each_caller
+@EVERY_CALLER
 async def test_http_call_uses_tls_where_it_is_declared(name: str, tmp_path: Path) -> None:
     async with (
         mixed(tmp_path, scheme="https") as (plain, secure, balancer, ca),
@@ -50,7 +50,7 @@ async def test_http_call_uses_tls_where_it_is_declared(name: str, tmp_path: Path
         assert len(plain.requests) == len(secure.requests) == 2
 
 
-@each_caller
+@EVERY_CALLER
 async def test_http_call_verifies_the_certificate(name: str, tmp_path: Path) -> None:
     async with (
         mixed(tmp_path, scheme="https") as (plain, secure, balancer, _),
@@ -62,10 +62,8 @@ async def test_http_call_verifies_the_certificate(name: str, tmp_path: Path) -> 
         assert (len(plain.requests), len(secure.requests)) == (2, 0)
 
 
-@each_caller
-async def test_https_call_prefers_tls_and_keeps_it_after_a_redirect(
-    name: str, tmp_path: Path
-) -> None:
+@EVERY_CALLER
+async def test_https_call_keeps_tls_after_redirects(name: str, tmp_path: Path) -> None:
     async with (
         mixed(tmp_path, scheme="https") as (plain, secure, balancer, ca),
         caller(name, balancer, ca=ca) as call,
@@ -78,7 +76,7 @@ async def test_https_call_prefers_tls_and_keeps_it_after_a_redirect(
         assert [len(report.attempts) for report in reports] == [1] * 4
 
 
-@each_caller
+@EVERY_CALLER
 async def test_post_is_retried_after_a_failed_handshake(name: str, tmp_path: Path) -> None:
     async with (
         mixed(tmp_path) as (plain, secure, balancer, ca),
@@ -91,7 +89,7 @@ async def test_post_is_retried_after_a_failed_handshake(name: str, tmp_path: Pat
         assert secure.bodies == [b"body"] * 2
 
 
-async def test_requests_follows_a_tls_redirect_when_mounted_only_for_http(tmp_path: Path) -> None:
+async def test_requests_http_mount_follows_redirect_to_tls(tmp_path: Path) -> None:
     import requests
 
     async with mixed(tmp_path, scheme="https") as (plain, secure, balancer, ca):

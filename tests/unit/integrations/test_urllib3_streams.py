@@ -15,5 +15,5 @@ async def test_streamed_response_can_be_read_as_text() -> None:
             with io.TextIOWrapper(response, "ascii") as text:
                 return text.readline()
 
-    async with replicas() as there:
-        assert await asyncio.to_thread(read, there.balancer()) == "get / http/1.1\n"
+    async with replicas() as servers:
+        assert await asyncio.to_thread(read, servers.balancer()) == "get / http/1.1\n"

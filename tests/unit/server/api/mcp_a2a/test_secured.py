@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.server.api.mcp_a2a.scripted import CLOCK, Scene
+from tests.support.mcp_replicas import CLOCK, Scenario
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.catalog import permissions
@@ -13,34 +13,34 @@ TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
 SKY = {"authorization": f"Bearer {TOKENS['sky']}"}
 
 
-async def secure(scenario: Scene) -> None:
+async def secure(scenario: Scenario) -> None:
     await scenario.add("clock")
     await scenario.add("sky")
     await scenario.remove(await scenario.add("clock", version="0.1"))
     for name, grants in GRANTS.items():
-        await scenario.features.identities.handle(
+        await scenario.server.features.identities.handle(
             AccessRequest("allow", name, grants, sha256_of(TOKENS[name]))
         )
         PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
-    await scenario.features.identities.handle(AccessRequest("enforce"))
+    await scenario.server.features.identities.handle(AccessRequest("enforce"))
 
 
-async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
+async def test_listings_follow_the_resolve_grants(scenario: Scenario) -> None:
     await secure(scenario)
     await scenario.request("/v0.1/servers", 401)
     await scenario.request("/v0.1/servers", 204, method="OPTIONS")
-    await scenario.features.identities.handle(
+    await scenario.server.features.identities.handle(
         AccessRequest("allow", "anyone", Grants(resolve=("sky",)))
     )
-    question = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
+    query = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
 
     for headers in ({}, SKY):
-        scenario.client.headers.update(headers)
+        scenario.server.client.headers.update(headers)
         lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
         responses = [
             await scenario.request(each) for each in [*lists, "/v0/servers?include_deleted=true"]
         ]
-        responses += [await scenario.post(each, question) for each in ("/search", "/explore")]
+        responses += [await scenario.post(each, query) for each in ("/search", "/explore")]
         assert all("sky" in each.text and "clock" not in each.text for each in responses)
         for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
             await scenario.request(path, 404)
@@ -48,8 +48,8 @@ async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
         await scenario.request("/mcp/com.example/sky/server-card")
 
 
-async def test_server_name_requires_permission_to_register_its_service(
-    scenario: Scene,
+async def test_server_name_requires_grant_for_its_service(
+    scenario: Scenario,
 ) -> None:
     await secure(scenario)
     path, address = "/api/v1/services/sky/instances/1", {"host": "127.0.0.1", "port": 1}
@@ -65,30 +65,32 @@ async def test_server_name_requires_permission_to_register_its_service(
         )
 
 
-async def test_server_name_that_an_older_node_did_not_check_is_not_listed(
-    scenario: Scene, monkeypatch: pytest.MonkeyPatch
+async def test_unauthorized_name_in_the_catalog_is_not_listed(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await secure(scenario)
-    scenario.client.headers.update(SKY)
-    with monkeypatch.context() as older_node:
-        # An older node cannot parse this version, so it ignores the description.
-        older_node.setattr(permissions, "text_of", lambda _instance, _protocol: "")
+    scenario.server.client.headers.update(SKY)
+    with monkeypatch.context() as patch:
+        # A build that cannot parse a description accepts it without checking the name.
+        patch.setattr(permissions, "text_of", lambda _instance, _protocol: "")
         await scenario.add("sky", name="com.example/bank", version="${VERSION}")
 
     assert await scenario.listed(search="bank") == []
 
     grants = Grants(register=("sky", "bank"))
-    await scenario.features.identities.handle(AccessRequest("allow", "sky", grants, replaces=True))
+    await scenario.server.features.identities.handle(
+        AccessRequest("allow", "sky", grants, replaces=True)
+    )
     assert await scenario.listed(search="bank") == ["bank ${VERSION}"]
 
 
 async def test_second_service_cannot_take_over_a_listed_name(
-    scenario: Scene,
+    scenario: Scenario,
 ) -> None:
     first = await scenario.add("bank", name="com.bank/sky")
     await secure(scenario)
-    scenario.client.headers.update(SKY)
+    scenario.server.client.headers.update(SKY)
     await scenario.add("sky", name="com.bank/sky", version="9")
 
-    scenario.client.headers["authorization"] = f"Bearer {TOKENS['ann']}"
+    scenario.server.client.headers["authorization"] = f"Bearer {TOKENS['ann']}"
     assert await scenario.urls("com.bank/sky") == [f"{first.origin}/mcp"]

@@ -6,33 +6,26 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.unit.integrations.replicas import until
-from tests.unit.server.api.mcp_a2a.scripted import (
+from tests.support.mcp_replicas import (
+    AGENT_CARD,
     CLOCK,
     OFFICIAL,
     STREAM,
-    Scene,
+    Scenario,
     chunk,
     http_response,
 )
-from tests.unit.server.api.mounted import mounted
+from tests.support.nodes import running_server
+from tests.support.waiting import wait_until
 from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.api.mcp_a2a import directory
 from waypost._server.cluster.startup import NodeConfig
 
-EVER = "2000-01-01T00:00:00Z"
+LONG_AGO = "2000-01-01T00:00:00Z"
 SERVER_CARD = "application/mcp-server-card+json"
-AGENT = {
-    "name": "Planner",
-    "description": "Plans trips",
-    "version": "2",
-    "supportedInterfaces": [{"url": "http://planner/rpc", "protocolBinding": "JSONRPC"}],
-    "skills": [{"id": "plan", "name": "plan", "tags": ["travel"], "examples": ["weather in Rome"]}],
-    "signatures": [{}],
-}
 
 
-async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: Scene) -> None:
+async def test_replicas_form_one_entry_at_every_path(scenario: Scenario) -> None:
     package = {"registryType": "pypi", "identifier": "clock", "transport": {"type": "stdio"}}
     replicas = [
         await scenario.add(version="1.0.0+b", description="x" * 200, packages=[package])
@@ -66,43 +59,49 @@ async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: S
         (421, "it refuses its address as Host"),
     ],
 )
-async def test_server_that_fails_the_mcp_check_is_unlisted_with_a_reason(
-    scenario: Scene, status: int, why: str
+async def test_failing_mcp_check_unlists_server_with_a_reason(
+    scenario: Scenario, status: int, why: str
 ) -> None:
-    replica = await scenario.add(to_checks=http_response("hello", status))
+    replica = await scenario.add(check_response=http_response("hello", status))
     message = f"not listed until it answers a call of MCP ({why})"
 
-    await until(
-        lambda: message in scenario.registry.unfiltered.record("clock", str(replica.port)).why
+    await wait_until(
+        lambda: (
+            message in scenario.server.registry.unfiltered.record("clock", str(replica.port)).why
+        ),
+        "the instance reports the reason",
     )
-    assert await scenario.listed(updated_since=EVER) == []
+    assert await scenario.listed(updated_since=LONG_AGO) == []
     await scenario.request(f"{CLOCK}/server-card", 404)
 
 
-async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed(
-    scenario: Scene,
+async def test_unchecked_or_invalid_description_is_not_listed(
+    scenario: Scenario,
 ) -> None:
     server = {"name": "a/b", "description": "", "version": "1"}
-    await scenario.register("unchecked", "1", meta=as_meta(server, None))
-    await scenario.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
+    await scenario.server.register("unchecked", "1", meta=as_meta(server, None))
+    await scenario.server.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
     await scenario.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
 
-    assert await scenario.listed(updated_since=EVER) == ["internal.waypost/clock 3"]
+    assert await scenario.listed(updated_since=LONG_AGO) == ["internal.waypost/clock 3"]
 
 
-async def test_a_check_passes_although_the_server_leaves_its_stream_open(scenario: Scene) -> None:
+async def test_check_passes_while_response_stream_stays_open(scenario: Scenario) -> None:
     replica = await scenario.add(
-        to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n')
+        check_response=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n')
     )
 
-    await until(
-        lambda: scenario.registry.unfiltered.record("clock", str(replica.port)).health == "passing",
-        9,
+    await wait_until(
+        lambda: (
+            scenario.server.registry.unfiltered.record("clock", str(replica.port)).health
+            == "passing"
+        ),
+        "the instance is healthy",
     )
 
 
-async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of_that(
-    scenario: Scene,
+async def test_latest_moves_to_highest_live_version_as_an_update(
+    scenario: Scenario,
 ) -> None:
     newest, _, older = [
         await scenario.add(version=each) for each in ("1.10.0", "1.10.0-rc.1", "1.9.0")
@@ -124,31 +123,31 @@ async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of
     assert changed == ["clock 1.10.0 deleted", "clock 1.10.0-rc.1", "clock 1.9.0"]
 
 
-async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None:
+async def test_deleted_entries_survive_a_restart(tmp_path: Path) -> None:
     config = NodeConfig(data_dir=str(tmp_path))
-    async with mounted(config) as first:
-        replica = await Scene(first).add()
-        await Scene(first).remove(replica)
+    async with running_server(config) as first:
+        replica = await Scenario(first).add()
+        await Scenario(first).remove(replica)
         replica.kill()
-    async with mounted(config) as second:
+    async with running_server(config) as second:
         await second.registry.unfiltered.barrier()
-        assert await Scene(second).listed() == []
-        assert await Scene(second).listed(updated_since=EVER) == ["clock 1.0.0 deleted"]
+        assert await Scenario(second).listed() == []
+        assert await Scenario(second).listed(updated_since=LONG_AGO) == ["clock 1.0.0 deleted"]
 
 
-async def test_a_server_that_is_older_than_the_history_is_listed(scenario: Scene) -> None:
+async def test_server_older_than_the_history_is_listed(scenario: Scenario) -> None:
     await scenario.add()
     leaving = await scenario.add("old")
-    history = scenario.registry.unfiltered.catalog.history
+    history = scenario.server.registry.unfiltered.catalog.history
     history.latest.clear()
     history.begin_after(history.revision, 0)
     await scenario.remove(leaving)
 
-    assert await scenario.listed(updated_since=EVER) == ["clock 1.0.0", "old 1.0.0 deleted"]
+    assert await scenario.listed(updated_since=LONG_AGO) == ["clock 1.0.0", "old 1.0.0 deleted"]
 
 
-async def test_only_the_last_entries_that_have_gone_are_kept(
-    scenario: Scene, monkeypatch: pytest.MonkeyPatch
+async def test_only_the_latest_deleted_entries_are_retained(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory, "DELETED_MAX", 2)
     server = {"name": "com.example/a", "description": "", "version": "1.0.0"}
@@ -156,14 +155,14 @@ async def test_only_the_last_entries_that_have_gone_are_kept(
     for name in "bcde":
         await scenario.remove(await scenario.add(name))
 
-    assert await scenario.listed(updated_since=EVER) == [
+    assert await scenario.listed(updated_since=LONG_AGO) == [
         "a 1.0.0",
         "d 1.0.0 deleted",
         "e 1.0.0 deleted",
     ]
 
 
-async def test_a_page_misses_nothing_when_an_earlier_entry_goes(scenario: Scene) -> None:
+async def test_paging_skips_no_entry_after_a_removal(scenario: Scenario) -> None:
     first, *_ = [await scenario.add(name) for name in "abc"]
     cursor = (await scenario.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
     token = (await scenario.get("/agents", pageSize=2))["pageToken"]
@@ -180,12 +179,12 @@ async def test_a_page_misses_nothing_when_an_earlier_entry_goes(scenario: Scene)
     assert "pageToken" not in rest
 
 
-async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
-    scenario: Scene,
+async def test_ard_lists_searches_and_explores_entries(
+    scenario: Scenario,
 ) -> None:
     await scenario.add()
     await scenario.add("sky", description="Forecasts the weather")
-    await scenario.add("planner", body={"a2a": AGENT})
+    await scenario.add("planner", body={"a2a": AGENT_CARD})
 
     items = (await scenario.get("/agents"))["items"]
     assert len(items) == 3
@@ -211,8 +210,8 @@ async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
     assert [each["displayName"] for each in ordered["items"]] == ["sky", "clock"]
 
 
-async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenario: Scene) -> None:
-    replica = await scenario.add("planner", body={"a2a": AGENT})
+async def test_well_known_files_list_cards_with_replica_urls(scenario: Scenario) -> None:
+    replica = await scenario.add("planner", body={"a2a": AGENT_CARD})
     first = await scenario.request("/.well-known/ard.json")
     agent, _ = entries = first.json()["entries"]
 
@@ -229,7 +228,7 @@ async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenari
     await scenario.request(agent["url"], 404)
 
 
-async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
+async def test_error_names_the_invalid_parameter(scenario: Scenario) -> None:
     for path, fields in (
         ("/v0.1/servers", ("limit", "cursor", "updated_since")),
         ("/agents", ("pageSize", "pageToken", "filter", "orderBy")),
@@ -241,28 +240,32 @@ async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
         assert (await scenario.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
 
 
-async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenario: Scene) -> None:
+async def test_server_stays_listed_with_extra_checks_and_metadata(scenario: Scenario) -> None:
     port = (await scenario.add()).port
     server = {"name": "com.example/own", "description": "", "version": "1"}
     async with waypost.connect(scenario.server.native_address, cache_dir=None) as client:
         own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
         await own.update(meta={"a": "b"})
-        await until(
-            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        await wait_until(
+            lambda: (
+                scenario.server.registry.unfiltered.record("own", own.instance.id).health
+                == "passing"
+            ),
+            "the instance is healthy",
         )
 
         assert await scenario.listed(search="own") == ["own 1"]
 
 
-async def test_the_api_can_be_closed() -> None:
-    async with mounted(without=["mcp-a2a"]) as server:
+async def test_api_can_be_disabled() -> None:
+    async with running_server(without=["mcp-a2a"]) as server:
         for path in ("/v0.1/servers/com.example/clock", "/agents", "/a2a/planner"):
             await server.request(path, 501)
         await server.request("/.well-known/ard.json", 404)
 
 
 async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
-    async with mounted() as server:
+    async with running_server() as server:
         await server.request("/v0.1/auth/github-at", 501, method="POST")
         await server.request("/v0.1/servers/com.example%2Fclock/status", 501, method="PATCH")
         await server.request("/v0/servers/a/b/versions/1/status", 501, method="PATCH")
@@ -271,7 +274,7 @@ async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
 
 
 @pytest.mark.parametrize("title", ["", "x" * 150])
-async def test_a_title_is_fitted_to_the_schema(scenario: Scene, title: str) -> None:
+async def test_title_is_truncated_or_omitted_to_fit_schema(scenario: Scenario, title: str) -> None:
     await scenario.add(title=title)
 
     (entry,) = (await scenario.get("/v0.1/servers"))["servers"]
@@ -279,9 +282,9 @@ async def test_a_title_is_fitted_to_the_schema(scenario: Scene, title: str) -> N
     assert entry["server"].get("title") == (title[:100] or None)
 
 
-async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
+async def test_only_live_replicas_have_urls(scenario: Scenario) -> None:
     first, second = await scenario.add(), await scenario.add()
-    await scenario.add(to_checks=http_response("hello", 503))
+    await scenario.add(check_response=http_response("hello", 503))
     draining = await scenario.add()
     await scenario.request(f"{draining.path}/drain", method="POST")
     assert await scenario.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
@@ -295,18 +298,18 @@ async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
 
 
 @pytest.mark.parametrize("source", ["meta", "remotes"])
-async def test_url_keeps_the_declared_path_and_query(scenario: Scene, source: str) -> None:
+async def test_url_keeps_the_declared_path_and_query(scenario: Scenario, source: str) -> None:
     remotes = [{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}]
     body = {"meta": {"mcp": "/v2/?a=b%20c"}} if source == "meta" else None
     replica = await scenario.add(body=body, remotes=remotes)
 
     name = "internal.waypost/clock" if body else "com.example/clock"
     assert await scenario.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
-    (state,) = scenario.registry.unfiltered.catalog.checks.own(("clock", str(replica.port)))
+    (state,) = scenario.server.registry.unfiltered.catalog.checks.own(("clock", str(replica.port)))
     assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
 
 
-async def test_listings_allow_cross_origin_reads(scenario: Scene) -> None:
+async def test_listings_allow_cross_origin_reads(scenario: Scenario) -> None:
     await scenario.add()
 
     for path in ("/v0.1/servers", f"{CLOCK}/server-card"):
@@ -314,7 +317,7 @@ async def test_listings_allow_cross_origin_reads(scenario: Scene) -> None:
         assert response.headers["access-control-allow-origin"] == "*"
 
 
-async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
+async def test_url_omits_the_secrets_of_the_check(scenario: Scenario) -> None:
     replica = await scenario.add()
     server = {"name": "com.example/own", "description": "", "version": "1"}
     check = waypost.Check(mcp="/tools?key=secret")
@@ -322,18 +325,22 @@ async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
         own = await client.register(
             "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
         )
-        await until(
-            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        await wait_until(
+            lambda: (
+                scenario.server.registry.unfiltered.record("own", own.instance.id).health
+                == "passing"
+            ),
+            "the instance is healthy",
         )
 
         assert await scenario.urls("com.example/own") == [f"{replica.origin}/tools"]
 
 
-async def test_public_base_url_replaces_the_replica_addresses(scenario: Scene) -> None:
+async def test_public_base_url_replaces_the_replica_addresses(scenario: Scenario) -> None:
     server = {"name": "com.example/clock", "description": "", "version": "1"}
     meta = {"public_base_url": "https://example.com/clock/"}
     for _ in range(2):
-        await scenario.add(body={"mcp": server, "a2a": AGENT, "meta": meta})
+        await scenario.add(body={"mcp": server, "a2a": AGENT_CARD, "meta": meta})
 
     assert await scenario.urls() == ["https://example.com/clock/mcp"]
     card = await scenario.get("/a2a/clock/.well-known/agent-card.json")
@@ -342,7 +349,7 @@ async def test_public_base_url_replaces_the_replica_addresses(scenario: Scene) -
     ]
 
 
-async def test_invalid_public_base_url_is_rejected(scenario: Scene) -> None:
+async def test_invalid_public_base_url_is_rejected(scenario: Scenario) -> None:
     hosts = ("", "u:p@a", "a?b", "a/#b", "a b", "a:0", "a:65536")
     for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
         meta = {"mcp": "/mcp", "public_base_url": url}
@@ -353,7 +360,7 @@ async def test_invalid_public_base_url_is_rejected(scenario: Scene) -> None:
         assert "public_base_url" in response.text
 
 
-async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
+async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scenario) -> None:
     agent = {"name": "Old", "description": "", "version": "1", "url": "http://old/rpc"}
     replica = await scenario.add("old", body={"a2a": agent})
 
@@ -361,14 +368,14 @@ async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
     assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
 
 
-async def test_agent_with_only_grpc_is_not_listed(scenario: Scene) -> None:
+async def test_agent_with_only_grpc_is_not_listed(scenario: Scenario) -> None:
     interfaces = [{"url": "planner:50051", "protocolBinding": "GRPC"}]
-    await scenario.add("planner", body={"a2a": AGENT | {"supportedInterfaces": interfaces}})
+    await scenario.add("planner", body={"a2a": AGENT_CARD | {"supportedInterfaces": interfaces}})
 
     await scenario.request("/a2a/planner/.well-known/agent-card.json", 404)
 
 
-async def test_large_server_json_is_listed_in_full(scenario: Scene) -> None:
+async def test_large_server_json_is_listed_in_full(scenario: Scenario) -> None:
     options = [{"name": f"OPTION_{n}", "description": "An option. " * 40} for n in range(100)]
     package = {"registryType": "npm", "identifier": "clock", "transport": {"type": "stdio"}}
     packages = [package | {"environmentVariables": options}]
@@ -378,18 +385,18 @@ async def test_large_server_json_is_listed_in_full(scenario: Scene) -> None:
     assert entry["server"]["packages"] == packages
 
 
-async def test_card_keeps_additional_fields_and_loses_nulls(scenario: Scene) -> None:
+async def test_card_keeps_additional_fields_and_loses_nulls(scenario: Scenario) -> None:
     extra = {"repository": "https://example.com/a.git", "icons": {"small": "a"}, "packages": 1}
     skill = {"id": "plan", "name": "Plan", "description": None, "tags": [], "examples": None}
-    await scenario.add("planner", body={"a2a": AGENT | extra | {"skills": [skill]}})
+    await scenario.add("planner", body={"a2a": AGENT_CARD | extra | {"skills": [skill]}})
 
     card = await scenario.get("/a2a/planner/.well-known/agent-card.json")
     assert {name: card[name] for name in extra} == extra
     assert card["skills"] == [{"id": "plan", "name": "Plan", "description": "Plan", "tags": []}]
 
 
-async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
-    replicas = [await scenario.add(), await scenario.add("planner", body={"a2a": AGENT})]
+async def test_calls_to_the_registry_get_an_error(scenario: Scenario) -> None:
+    replicas = [await scenario.add(), await scenario.add("planner", body={"a2a": AGENT_CARD})]
 
     for path in (CLOCK, f"{CLOCK}/versions/1.0.0", "/a2a/planner", "/a2a/planner/message:send"):
         for method in ("GET", "POST", "DELETE"):
@@ -398,7 +405,7 @@ async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
     assert not any(replica.requests for replica in replicas)
 
 
-async def test_url_variable_without_a_default_is_left_to_the_client(scenario: Scene) -> None:
+async def test_url_variable_without_default_is_left_to_client(scenario: Scenario) -> None:
     variables = {"host": {}, "api": {"default": "v1"}, "key": {"isSecret": True}}
     variables["n"] = {"format": "integer"}
     remote = {"type": "streamable-http", "url": "https://{host}/{api}/mcp?key={key}&n={n}"}

@@ -5,17 +5,27 @@ The SDKs' real servers are in ``tests/interop/deploy/test_mcp_a2a_api.py``.
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
 import httpx2
+import pytest
 
-from tests.unit.integrations.replicas import until
-from tests.unit.server.api.mounted import Mounted
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
 
 CLOCK = "/mcp/com.example/clock"
 OFFICIAL = "io.modelcontextprotocol.registry/official"
 STREAM = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
+AGENT_CARD = {
+    "name": "Planner",
+    "description": "Plans trips",
+    "version": "2",
+    "supportedInterfaces": [{"url": "http://planner/rpc", "protocolBinding": "JSONRPC"}],
+    "skills": [{"id": "plan", "name": "plan", "tags": ["travel"], "examples": ["weather in Rome"]}],
+    "signatures": [{}],
+}
 
 
 def http_response(value: object, status: int = 200) -> bytes:
@@ -27,16 +37,18 @@ def chunk(data: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
-class Scripted:
+class ScriptedReplica:
+    """An MCP server or A2A agent that passes its checks unless ``check_response`` is changed."""
+
     def __init__(self) -> None:
         self.port = 0
         self.path = ""
-        """Of its instance, in the registry's API."""
-        self.to_checks = http_response(
+        """The path of the replica's instance in the REST API."""
+        self.check_response = http_response(
             {"result": {"supportedVersions": []}, "error": {"code": -32001}}
         )
         self.requests: list[dict[str, str]] = []
-        """The headers of the calls that it has received whole, with their first line as ""."""
+        """The headers of each complete request. The key "" holds the request line."""
         self.writers: set[asyncio.StreamWriter] = set()
 
     @property
@@ -65,24 +77,30 @@ class Scripted:
         headers = dict(each.split(": ", 1) for each in fields) | {"": line}
         await reader.readexactly(int(headers.get("content-length", 0)))
         if "waypost-probe" in headers:
-            return writer.write(self.to_checks)
+            return writer.write(self.check_response)
         self.requests.append(headers)
         return writer.write(http_response({"port": self.port}))
 
 
-class Scene(Mounted):
-    """A registry with such replicas."""
+class Scenario:
+    """Registers scripted replicas with a server, and reads the server's listings."""
 
-    def __init__(self, there: Mounted) -> None:
-        self.__dict__.update(there.__dict__)
-        self.replicas: list[Scripted] = []
+    def __init__(self, server: LocalServer) -> None:
+        self.server = server
+        self.request = server.request
+        self.replicas: list[ScriptedReplica] = []
 
     async def add(
-        self, service: str = "clock", *, to_checks: bytes = b"", body: Any = None, **described: Any
-    ) -> Scripted:
+        self,
+        service: str = "clock",
+        *,
+        check_response: bytes = b"",
+        body: Any = None,
+        **described: Any,
+    ) -> ScriptedReplica:
         """Register a new replica over HTTP, and wait for its check."""
-        replica = Scripted()
-        replica.to_checks = to_checks or replica.to_checks
+        replica = ScriptedReplica()
+        replica.check_response = check_response or replica.check_response
         self.replicas.append(replica)
         await replica.start()
         server = {"name": f"com.example/{service}", "description": "Tells time", "version": "1.0.0"}
@@ -92,13 +110,17 @@ class Scene(Mounted):
         await self.request(replica.path, 201, method="PUT", json=address | body)
 
         def is_checked() -> bool:
-            states = self.registry.unfiltered.catalog.checks.own((service, str(replica.port)))
-            return all(each.output and (to_checks or each.status == "passing") for each in states)
+            states = self.server.registry.unfiltered.catalog.checks.own(
+                (service, str(replica.port))
+            )
+            return all(
+                each.output and (check_response or each.status == "passing") for each in states
+            )
 
-        await until(is_checked)
+        await wait_until(is_checked, "the replica has been checked")
         return replica
 
-    async def remove(self, replica: Scripted) -> None:
+    async def remove(self, replica: ScriptedReplica) -> None:
         await self.request(replica.path, method="DELETE")
 
     async def get(self, path: str, **params: Any) -> Any:
@@ -121,3 +143,17 @@ class Scene(Mounted):
             .removesuffix(" active")
             for each in servers
         ]
+
+
+@pytest.fixture
+async def scenario() -> AsyncIterator[Scenario]:
+    """Provide a server to which the test can add replicas. A ``conftest.py`` imports this."""
+    async with running_server() as server:
+        scenario = Scenario(server)
+        yield scenario
+        for replica in scenario.replicas:
+            replica.kill()
+        await wait_until(
+            lambda: not any(replica.writers for replica in scenario.replicas),
+            "the replicas have no connections",
+        )
