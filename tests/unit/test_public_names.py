@@ -29,7 +29,7 @@ def test_importing_the_package_imports_nothing_heavy() -> None:
 @pytest.mark.parametrize(
     "name", ["connect", "ServiceRegistry", "ServiceConsumer", "Balancer", "asgi"]
 )
-def test_the_client_needs_no_part_of_the_server(name: str) -> None:
+def test_client_imports_no_server_module(name: str) -> None:
     program = f"""if True:
         import sys, waypost
         waypost.{name}
@@ -124,7 +124,7 @@ def test_documented_names_and_imports_exist() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
+def test_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="no attribute 'Nonsense'"):
         _ = waypost.Nonsense  # type: ignore[attr-defined]
     assert {"connect", "ServiceRegistry", "__version__"} <= set(dir(waypost))

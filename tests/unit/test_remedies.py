@@ -20,7 +20,7 @@ def mentioned(pattern: re.Pattern[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("words", sorted(mentioned(COMMAND)))
-def test_a_command_that_a_message_names_is_there(words: str) -> None:
+def test_command_in_a_message_exists(words: str) -> None:
     command: click.Command = commands
     for word in words.split():
         if word == "--":
@@ -31,11 +31,11 @@ def test_a_command_that_a_message_names_is_there(words: str) -> None:
                 f"'waypost {words}': there is no {word!r}"
             )
         elif isinstance(command, click.Group):
-            found = command.get_command(click.Context(command), word)
-            assert found is not None, f"'waypost {words}': there is no {word!r}"
-            command = found
+            subcommand = command.get_command(click.Context(command), word)
+            assert subcommand is not None, f"'waypost {words}': there is no {word!r}"
+            command = subcommand
 
 
 @pytest.mark.parametrize("path", sorted(mentioned(PATH)))
-def test_a_path_that_a_message_names_is_there(path: str) -> None:
+def test_path_in_a_message_exists(path: str) -> None:
     assert any(operation.path.startswith(path) for operation in OPERATIONS)

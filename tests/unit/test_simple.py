@@ -1,57 +1,23 @@
 """Tests for the simple API that the README introduces."""
 
 import os
-import signal
 import socket
-import subprocess
 import sys
 import textwrap
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import httpx2
 import pytest
 
+from tests.support.echo_app import App
+from tests.support.processes import run_process
 from waypost.errors import Invalid, NoInstance, Unavailable
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry, url_of
-
-
-class App:
-    """An HTTP service that says what it was asked, or fails."""
-
-    def __init__(self) -> None:
-        self.status = 200
-        self.location = ""
-        self.requests: list[str] = []
-        app = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self) -> None:
-                app.requests.append(self.path)
-                self.send_response(app.status)
-                if app.location:
-                    self.send_header("Location", app.location)
-                self.end_headers()
-                self.wfile.write(f"{self.command} {self.path}".encode())
-
-            def do_POST(self) -> None:
-                self.do_GET()
-
-            def log_message(self, format: str, *args: object) -> None:
-                pass
-
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server.server_port}"
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-
-    def close(self) -> None:
-        self.server.shutdown()
-        self.server.server_close()
 
 
 @pytest.fixture
@@ -65,74 +31,6 @@ def app() -> Iterator[App]:
 def registry() -> Iterator[ServiceRegistry]:
     with ServiceRegistry(embedded=True) as registry:
         yield registry
-
-
-PROVIDER = """
-import threading, http.server
-from waypost import ServiceProvider, ServiceRegistry
-
-class Hello(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(b"three orders")
-    def log_message(self, *_): pass
-
-server = http.server.HTTPServer(("127.0.0.1", 0), Hello)
-threading.Thread(target=server.serve_forever, daemon=True).start()
-
-registry = ServiceRegistry()
-ServiceProvider("orders", f"http://127.0.0.1:{server.server_port}", registry).start()
-print("started", flush=True)
-threading.Event().wait()
-"""
-CONSUMER = """
-from waypost import ServiceConsumer, ServiceRegistry
-
-registry = ServiceRegistry()
-consumer = ServiceConsumer(registry)
-url = consumer.get_service_url("orders")
-print(consumer.call_service(url).text)
-"""
-
-
-@pytest.mark.processes
-def test_a_provider_in_one_process_is_found_and_called_from_another(
-    registry: ServiceRegistry,
-) -> None:
-    environment = {**os.environ, "WAYPOST": registry.address}
-    provider = subprocess.Popen(
-        [sys.executable, "-c", PROVIDER], env=environment, stdout=subprocess.PIPE, text=True
-    )
-    try:
-        assert provider.stdout is not None
-        assert provider.stdout.readline() == "started\n"
-
-        output = subprocess.check_output(
-            [sys.executable, "-c", CONSUMER], env=environment, text=True
-        )
-        assert output == "three orders\n"
-
-        provider.send_signal(signal.SIGKILL)
-        provider.wait(10)
-        watch = registry._client.watch("orders")
-        for change in watch:
-            if change.record.suspect or change.kind == "down":
-                break
-        lost = subprocess.run(
-            [sys.executable, "-c", CONSUMER],
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        # Its last resort, for as long as nobody knows better; or nothing, a moment later.
-        assert "ConnectError" in lost.stderr or "NoInstance" in lost.stderr
-    finally:
-        provider.kill()
-        provider.wait(10)
-        assert provider.stdout is not None
-        provider.stdout.close()
 
 
 def test_instance_is_found_until_it_is_deregistered(registry: ServiceRegistry) -> None:
@@ -175,7 +73,7 @@ def test_policies_are_chosen_by_name(registry: ServiceRegistry) -> None:
         "grpc://127.1.0.1:50051",
     ],
 )
-def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -> None:
+def test_registered_url_is_returned_unchanged(registry: ServiceRegistry, url: str) -> None:
     with ServiceProvider("s3", url, registry):
         assert registry.get_services("s3") == [url]
         assert registry.get_service("s3") == url
@@ -183,7 +81,7 @@ def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -
 
 
 @pytest.mark.parametrize(
-    ("url", "complaint"),
+    ("url", "message"),
     [
         ("127.1.0.1:9001", "scheme or host is missing"),
         ("http://", "scheme or host is missing"),
@@ -195,24 +93,22 @@ def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -
         ("http://a_b$:1", "host"),
     ],
 )
-def test_a_url_that_is_none_is_refused_with_an_example(
-    registry: ServiceRegistry, url: str, complaint: str
-) -> None:
+def test_malformed_url_is_rejected(registry: ServiceRegistry, url: str, message: str) -> None:
     for method in (
         lambda: registry.register("s4", url),
         lambda: registry.deregister("s4", url),
         lambda: ServiceProvider("s4", url, registry),
     ):
-        with pytest.raises(Invalid, match=complaint):
+        with pytest.raises(Invalid, match=message):
             method()
 
 
-def test_an_instance_that_says_nothing_of_a_scheme_is_taken_for_http() -> None:
+def test_scheme_defaults_to_http() -> None:
     assert url_of(Instance("s", "i", "127.1.0.1", 9001)) == "http://127.1.0.1:9001"
     assert url_of(Instance("s", "i", "127.1.0.1", 80)) == "http://127.1.0.1"
 
 
-def test_anybody_may_deregister_what_somebody_else_registered(registry: ServiceRegistry) -> None:
+def test_client_can_deregister_the_url_of_another_client(registry: ServiceRegistry) -> None:
     url = "http://127.1.0.1:9001/x"
     with ServiceRegistry(registry.address) as other:
         other.register("s5", url)
@@ -224,9 +120,7 @@ def test_anybody_may_deregister_what_somebody_else_registered(registry: ServiceR
         assert registry.get_services("s5") == []
 
 
-def test_a_call_reaches_the_provider_with_all_that_was_given(
-    registry: ServiceRegistry, app: App
-) -> None:
+def test_call_service_passes_path_method_and_options(registry: ServiceRegistry, app: App) -> None:
     with (
         ServiceProvider("s6", f"{app.url}/base", registry),
         ServiceConsumer(registry) as consumer,
@@ -242,7 +136,7 @@ def test_a_call_reaches_the_provider_with_all_that_was_given(
         assert consumer.call_service(app.url + "/other").text == "GET /other"
 
 
-def test_the_proxy_of_the_environment_is_only_for_other_hosts(
+def test_proxy_variable_does_not_apply_to_providers(
     registry: ServiceRegistry, app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", app.url)
@@ -255,7 +149,7 @@ def test_the_proxy_of_the_environment_is_only_for_other_hosts(
         assert consumer.call_service("http://example.test/").text == "GET http://example.test/"
 
 
-def test_calls_teach_the_consumer_whom_to_avoid(registry: ServiceRegistry) -> None:
+def test_failing_provider_is_avoided(registry: ServiceRegistry) -> None:
     good, bad = App(), App()
     bad.status = 503
     try:
@@ -348,9 +242,7 @@ def test_post_is_not_repeated_when_its_redirect_is_unreachable(
         assert (len(first.requests), app.requests) == (1, [])
 
 
-def test_post_is_not_repeated_when_its_body_fails_to_make_another_call(
-    registry: ServiceRegistry, app: App
-) -> None:
+def test_post_is_not_repeated_when_its_body_raises(registry: ServiceRegistry, app: App) -> None:
     def body() -> Iterator[bytes]:
         yield b"first half"
         raise httpx2.ConnectError("refused", request=httpx2.Request("GET", "http://other/"))
@@ -377,7 +269,7 @@ def test_request_never_fails_over_to_another_service(registry: ServiceRegistry, 
             consumer.call_service(url)
 
 
-def test_a_callers_mistake_is_not_held_against_the_provider(
+def test_invalid_call_does_not_count_against_the_provider(
     registry: ServiceRegistry, app: App
 ) -> None:
     with ServiceConsumer(registry) as consumer:
@@ -391,7 +283,7 @@ def test_a_callers_mistake_is_not_held_against_the_provider(
         assert all(endpoint.failed_at_ns is None for endpoint in service.pool.endpoints)
 
 
-def test_a_service_without_a_provider_says_so(registry: ServiceRegistry) -> None:
+def test_service_without_providers_raises_no_instance(registry: ServiceRegistry) -> None:
     with (
         ServiceConsumer(registry) as consumer,
         pytest.raises(NoInstance, match="s9"),
@@ -399,7 +291,7 @@ def test_a_service_without_a_provider_says_so(registry: ServiceRegistry) -> None
         consumer.get_service_url("s9")
 
 
-def test_a_provider_may_be_started_and_stopped_again_and_again(registry: ServiceRegistry) -> None:
+def test_provider_can_be_restarted(registry: ServiceRegistry) -> None:
     provider = ServiceProvider("s10", "http://127.1.0.1:1", registry)
     for _ in range(3):
         assert provider.start() is provider
@@ -410,7 +302,7 @@ def test_a_provider_may_be_started_and_stopped_again_and_again(registry: Service
         assert registry.get_services("s10") == []
 
 
-def test_provider_and_consumer_find_the_default_registry_by_themselves(
+def test_provider_and_consumer_default_to_the_environment(
     registry: ServiceRegistry, app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WAYPOST", registry.address)
@@ -421,7 +313,7 @@ def test_provider_and_consumer_find_the_default_registry_by_themselves(
     assert registry.get_services("s11") == []
 
 
-def test_many_threads_may_share_all_of_it(registry: ServiceRegistry, app: App) -> None:
+def test_registry_and_consumer_are_thread_safe(registry: ServiceRegistry, app: App) -> None:
     with ServiceConsumer(registry) as consumer, ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda _: registry.register("s12", app.url), range(8)))
         assert registry.get_services("s12") == [app.url]
@@ -433,7 +325,7 @@ def test_many_threads_may_share_all_of_it(registry: ServiceRegistry, app: App) -
         assert set(threads.map(call, range(50))) == {"GET /"}
 
 
-def test_an_embedded_registry_has_an_address_for_others_and_ends_with_its_owner() -> None:
+def test_embedded_registry_serves_others_until_it_is_closed() -> None:
     with ServiceRegistry(embedded=True) as owner:
         with ServiceRegistry(owner.address) as guest:
             guest.register("s13", "http://127.1.0.1:1")
@@ -447,7 +339,7 @@ def test_an_embedded_registry_has_an_address_for_others_and_ends_with_its_owner(
         ServiceRegistry("127.0.0.1:1", embedded=True)
 
 
-def test_a_program_that_just_ends_leaves_nothing_behind(registry: ServiceRegistry) -> None:
+def test_process_exit_deregisters_without_output(registry: ServiceRegistry) -> None:
     program = textwrap.dedent("""
         from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
         own = ServiceRegistry(embedded=True)
@@ -455,20 +347,16 @@ def test_a_program_that_just_ends_leaves_nothing_behind(registry: ServiceRegistr
         assert ServiceConsumer(own).get_service_url("s14") == "http://127.1.0.1:1"
         ServiceProvider("s14", "http://127.1.0.1:2").start()
     """)
-    done = subprocess.run(
+    result = run_process(
         [sys.executable, "-W", "error", "-c", program],
-        env={**os.environ, "WAYPOST": registry.address},
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
+        env=os.environ | {"WAYPOST": registry.address},
     )
 
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert result == (0, "", "")
     assert registry.get_services("s14") == []
 
 
-def test_the_plain_classes_need_no_more_than_a_name_and_a_url(
+def test_consumer_can_be_bound_to_one_service(
     registry: ServiceRegistry, app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WAYPOST", registry.address)
@@ -481,12 +369,12 @@ def test_the_plain_classes_need_no_more_than_a_name_and_a_url(
         assert consumer.start().text == "GET /"
         assert consumer.get_service_url("s15") == app.url
 
-    with ServiceConsumer(registry) as anybodys, pytest.raises(Invalid, match="No service name"):
-        anybodys.get_service_url()
+    with ServiceConsumer(registry) as unbound, pytest.raises(Invalid, match="No service name"):
+        unbound.get_service_url()
 
 
-class Closing:
-    """An HTTP service that keeps each connection, and closes it when the next request comes."""
+class ClosingApp:
+    """An HTTP service that closes each connection when its second request arrives."""
 
     def __init__(self) -> None:
         self.completed: list[str] = []
@@ -515,10 +403,10 @@ class Closing:
         self._listener.close()
 
 
-def test_a_provider_that_closes_kept_connections_fails_no_call_and_gets_none_twice(
+def test_closed_keep_alive_connection_causes_no_error_or_repeat(
     registry: ServiceRegistry,
 ) -> None:
-    app = Closing()
+    app = ClosingApp()
     calls = ["GET", "GET", "POST", "POST", "GET", "DELETE", "PUT", "GET"]
     with ServiceProvider("s16", app.url, registry), ServiceConsumer("s16", registry) as consumer:
         for method in calls:

@@ -2,14 +2,13 @@
 
 import os
 import re
-import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.processes import Process, run_process
 
 PAGE = ROOT / "docs/how-to/python-client.md"
 BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
@@ -22,19 +21,11 @@ def environment(address: str, tmp_path: Path) -> dict[str, str]:
 
 @pytest.mark.parametrize("block", BLOCKS, ids=range(len(BLOCKS)))
 def test_example_runs_unchanged(block: str, environment: dict[str, str], tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", block],
-        env=environment,
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
+    result = run_process([sys.executable, "-c", block], env=environment, cwd=tmp_path)
 
-    assert done.returncode == 0, done.stderr
-    assert done.stdout
-    assert "Traceback" not in done.stderr
+    assert result.code == 0, result.err
+    assert result.out
+    assert "Traceback" not in result.err
 
 
 def test_all_examples_of_the_page_are_found() -> None:
@@ -44,34 +35,17 @@ def test_all_examples_of_the_page_are_found() -> None:
 def test_example_consumer_calls_the_provider_until_it_drains(
     environment: dict[str, str],
 ) -> None:
-    provider = subprocess.Popen(
-        [sys.executable, ROOT / "examples" / "provider.py"],
-        env=environment,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert provider.stdout is not None
-        instance_id = provider.stdout.readline().split()[0]
-        consumer = subprocess.Popen(
-            [sys.executable, ROOT / "examples" / "consumer.py", "6"],
-            env=environment,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        assert consumer.stdout is not None
-        assert consumer.stdout.readline() == f"{instance_id}: hello from process {provider.pid}\n"
+    examples = ROOT / "examples"
+    command = [sys.executable, examples / "consumer.py"]
+    with Process([sys.executable, examples / "provider.py"], env=environment) as provider:
+        instance_id = provider.read_line().split()[0]
+        with Process([*command, "1000"], env=environment) as consumer:
+            assert consumer.read_line() == f"{instance_id}: hello from process {provider.pid}"
 
-        provider.send_signal(signal.SIGTERM)
-        assert provider.wait(10) == 0
-        assert provider.stdout.readline() == "drained: 1 consumers, 0 unconfirmed\n"
+            stopped = provider.stop()
 
-        rest = consumer.communicate(timeout=20)[0]
-        assert consumer.returncode == 0
-        assert "No instance of hello is registered" in rest
-        assert " failed: " not in rest
-    finally:
-        provider.kill()
-        provider.wait(10)
-        assert provider.stdout is not None
-        provider.stdout.close()
+            assert (stopped.code, stopped.out) == (0, "drained: 1 consumers, 0 unconfirmed\n")
+            consumer.wait_for_stdout("No instance of hello is registered")
+            assert " failed: " not in consumer.out
+
+    assert run_process([*command, "1"], env=environment).code == 0

@@ -1,21 +1,18 @@
 """Runs short client programs in a child process."""
 
 import os
-import subprocess
 import sys
 import textwrap
+
+from tests.support.processes import run_process
 
 
 def run_python(program: str, *arguments: str) -> str:
     """Run a program, assert that it succeeds without a warning, and return its output."""
     warnings = ["-W", "error", "-W", "ignore::DeprecationWarning"]
-    done = subprocess.run(
+    result = run_process(
         [sys.executable, *warnings, "-c", textwrap.dedent(program), *arguments],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        env={**os.environ, "XDG_CACHE_HOME": "/nonexistent-cache"},
+        env=os.environ | {"XDG_CACHE_HOME": "/nonexistent-cache"},
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout
+    assert (result.code, result.err) == (0, "")
+    return result.out

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
+from tests.support.processes import Process
 from tests.unit.client.programs import run_python
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
 
@@ -183,6 +184,7 @@ def test_register_without_wait_fails_fast_if_unreachable() -> None:
 
 def test_process_exit_deregisters(address: str, registry: waypost.BlockingRegistry) -> None:
     watch = registry.watch("b10")
+    watch.ready()
     run_python(
         """
         import sys, waypost
@@ -201,6 +203,7 @@ def test_client_stays_usable_after_keyboard_interrupt(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b11")
+    watch.ready()
     out = run_python(
         """
         import os, signal, sys, threading, waypost
@@ -254,6 +257,7 @@ def test_forked_child_uses_its_own_session(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b12")
+    watch.ready()
     out = run_python(FORK, address)
 
     assert out == "refused\nstill registered\n"
@@ -272,28 +276,18 @@ def test_forked_child_does_not_keep_a_dead_parent_registered(
     address: str, registry: waypost.BlockingRegistry
 ) -> None:
     watch = registry.watch("b13")
-    child = subprocess.Popen(
-        [
-            sys.executable,
-            "-c",
-            textwrap.dedent("""
-                import os, signal, sys, time, waypost
-                registry = waypost.connect(sys.argv[1], cache_dir=None).blocking()
-                registry.register("b13", port=1, ttl=3_600, grace=0)
-                if os.fork() == 0:
-                    sys.stdin.read()
-                    os._exit(0)
-                os.kill(os.getpid(), signal.SIGKILL)
-            """),
-            address,
-        ],
-        stdin=subprocess.PIPE,
-    )
-    try:
+    program = textwrap.dedent("""
+        import os, signal, sys, waypost
+        registry = waypost.connect(sys.argv[1], cache_dir=None).blocking()
+        registry.register("b13", port=1, ttl=3_600, grace=0)
+        if os.fork() == 0:
+            sys.stdin.read()
+            os._exit(0)
+        os.kill(os.getpid(), signal.SIGKILL)
+    """)
+    watch.ready()
+
+    with Process([sys.executable, "-c", program, address], stdin=subprocess.PIPE):
         assert next(watch).kind == "up"
         down = next(watch)
         assert (down.kind, down.record.why) == ("down", "connection lost")
-    finally:
-        assert child.stdin is not None
-        child.stdin.close()
-        child.wait(10)

@@ -82,6 +82,7 @@ def test_client_deregisters_when_its_loop_is_closed(
         await registry.register("h4", port=1)
 
     watch = observer.watch("h4")
+    watch.ready()
     asyncio.run(forget())
 
     assert [next(watch).kind, next(watch).record.why] == ["up", "session ended"]
@@ -98,6 +99,7 @@ def test_canceled_close_still_deregisters(address: str, observer: waypost.Blocki
             await closing
 
     watch = observer.watch("h5")
+    watch.ready()
     asyncio.run(run())
 
     assert [next(watch).kind, next(watch).kind] == ["up", "down"]
@@ -157,6 +159,7 @@ def test_unclosed_asyncio_client_deregisters_at_exit(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
     watch = observer.watch("h8")
+    watch.ready()
     run_python(
         """
         import asyncio, sys, waypost

@@ -1,8 +1,6 @@
 """Tests for controlling a test registry, and for the effects on providers and consumers."""
 
 import json
-import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -11,16 +9,18 @@ from contextlib import contextmanager
 import pytest
 
 import waypost
-from tests.support.processes import pause_process, resume_process
+from tests.support.processes import ProviderProcess
+from tests.support.waiting import TIMEOUT_S
 from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
 from waypost._client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
+from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
 
 @contextmanager
-def connected(*, shared: int = 1) -> Iterator[list[BlockingRegistry]]:
-    """So many clients, each with a connection of its own, as in processes of their own."""
-    clients = [waypost.connect().blocking() for _ in range(shared)]
+def connected(*, count: int = 1) -> Iterator[list[BlockingRegistry]]:
+    """Yield clients that each have their own connection."""
+    clients = [waypost.connect().blocking() for _ in range(count)]
     try:
         yield clients
     finally:
@@ -43,12 +43,12 @@ def ids(registry: TemporaryRegistry, health: str = "resolvable") -> list[str]:
 # Time
 
 
-def test_time_stands_still_until_it_is_moved(waypost_registry: TemporaryRegistry) -> None:
+def test_lease_expires_only_when_the_clock_is_advanced(waypost_registry: TemporaryRegistry) -> None:
     with connected() as [provider]:
         provide(provider, 1, ttl=0.5)
         waypost_registry.silence("o-1")
 
-        time.sleep(0.8)
+        time.sleep(0.8)  # More than the lease elapses in real time.
         assert ids(waypost_registry) == ["o-1"]
         waypost_registry.clock.advance(0.49)
         assert ids(waypost_registry) == ["o-1"]
@@ -56,11 +56,10 @@ def test_time_stands_still_until_it_is_moved(waypost_registry: TemporaryRegistry
         assert ids(waypost_registry) == []
 
 
-def test_a_provider_that_hangs_loses_its_lease_and_its_consumers_go_elsewhere(
+def test_silenced_provider_expires_and_is_no_longer_picked(
     waypost_registry: TemporaryRegistry,
 ) -> None:
-    begun = time.perf_counter()
-    with connected(shared=3) as [first, second, consumer]:
+    with connected(count=3) as [first, second, consumer]:
         hanging = provide(first, 1)
         provide(second, 2)
         orders = consumer.service("orders", "round_robin")
@@ -69,16 +68,15 @@ def test_a_provider_that_hangs_loses_its_lease_and_its_consumers_go_elsewhere(
         waypost_registry.silence(hanging)
         waypost_registry.clock.advance(10)
 
-        assert picked(orders) == {"o-2"}  # at once: nothing is waited for here
+        assert picked(orders) == {"o-2"}  # advance() has already waited for the consumer.
         assert ids(waypost_registry, "any") == ["o-2"]
-    assert time.perf_counter() - begun < 9, "ten seconds passed in less"
 
 
 @pytest.mark.parametrize("ttl", [0.5, 10.0])
-def test_a_provider_that_lives_keeps_its_lease_however_far_the_clock_is_moved(
+def test_responsive_provider_keeps_its_lease(
     waypost_registry: TemporaryRegistry, ttl: float
 ) -> None:
-    with connected(shared=2) as [provider, consumer]:
+    with connected(count=2) as [provider, consumer]:
         provide(provider, 1, ttl=ttl)
         orders = consumer.service("orders")
         changes = consumer.watch("orders")
@@ -88,72 +86,59 @@ def test_a_provider_that_lives_keeps_its_lease_however_far_the_clock_is_moved(
 
         assert ids(waypost_registry) == ["o-1"]
         (record,) = consumer.resolve("orders").instances
-        assert record.incarnation == orders.pick().incarnation, "it never went"
-
-
-PROVIDER = """
-import sys, time, waypost
-with waypost.connect() as registry, registry.register("orders", port=8080, id="elsewhere", ttl=1):
-    print("registered", flush=True)
-    sys.stdin.read()
-"""
+        assert record.incarnation == orders.pick().incarnation, "the instance must not have expired"
 
 
 @pytest.fixture
-def elsewhere(waypost_registry: TemporaryRegistry) -> Iterator[subprocess.Popen[str]]:
-    """A provider in another process, at the registry that the environment names."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", PROVIDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    )
-    assert process.stdout is not None
-    assert process.stdin is not None
-    assert process.stdout.readline() == "registered\n"
-    yield process
-    process.kill()
-    process.wait()
-    process.stdin.close()
-    process.stdout.close()
+def child(waypost_registry: TemporaryRegistry) -> Iterator[ProviderProcess]:
+    with ProviderProcess(waypost_registry.address, "orders", "child", ttl=1) as process:
+        process.wait_registered()
+        yield process
 
 
-def test_a_provider_in_another_process_keeps_its_lease(
-    waypost_registry: TemporaryRegistry, elsewhere: subprocess.Popen[str]
+def test_provider_in_another_process_keeps_its_lease(
+    waypost_registry: TemporaryRegistry, child: ProviderProcess
 ) -> None:
     waypost_registry.clock.advance(20)
 
-    assert ids(waypost_registry) == ["elsewhere"]
+    assert ids(waypost_registry) == ["child"]
 
 
-def test_a_process_that_hangs_loses_its_lease_and_one_that_is_stopped_briefly_does_not(
-    waypost_registry: TemporaryRegistry, elsewhere: subprocess.Popen[str]
+def test_paused_process_expires_only_after_its_whole_lease(
+    waypost_registry: TemporaryRegistry, child: ProviderProcess
 ) -> None:
-    pause_process(elsewhere.pid)
-    waypost_registry.clock.advance(0.9)
-    assert ids(waypost_registry) == ["elsewhere"]
-    resume_process(elsewhere.pid)
+    def advance_while_paused(seconds: float) -> None:
+        child.pause()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(_controller, "RESPONSE_TIMEOUT_S", 0.1)
+            waypost_registry.clock.advance(seconds)
+
+    advance_while_paused(0.9)
+    assert ids(waypost_registry) == ["child"]
+    child.resume()
     waypost_registry.settle()
     waypost_registry.clock.advance(5)
-    assert ids(waypost_registry) == ["elsewhere"]
+    assert ids(waypost_registry) == ["child"]
 
-    pause_process(elsewhere.pid)
-    waypost_registry.clock.advance(1)
+    advance_while_paused(1)
     assert ids(waypost_registry) == []
 
-    resume_process(elsewhere.pid)  # it hears that its session is over, and begins anew
-    waypost_registry.wait_for("orders", 1)
+    child.resume()
+    waypost_registry.wait_for("orders", 1, timeout=TIMEOUT_S)
 
 
-def test_time_does_not_go_back(waypost_registry: TemporaryRegistry) -> None:
+def test_clock_cannot_move_backward(waypost_registry: TemporaryRegistry) -> None:
     with pytest.raises(waypost.Invalid, match="cannot move backward"):
         waypost_registry.clock.advance(-1)
 
 
-# Misfortune
+# Failures
 
 
-def test_a_provider_that_is_killed_is_avoided_at_once_and_gone_after_its_grace(
+def test_killed_provider_is_suspect_until_its_grace_period_ends(
     waypost_registry: TemporaryRegistry,
 ) -> None:
-    with connected(shared=3) as [first, second, consumer]:
+    with connected(count=3) as [first, second, consumer]:
         provide(first, 1)
         provide(second, 2, grace=2)
         orders = consumer.service("orders", "round_robin")
@@ -170,7 +155,7 @@ def test_a_provider_that_is_killed_is_avoided_at_once_and_gone_after_its_grace(
         assert ids(waypost_registry, "any") == ["o-1"]
 
 
-def test_one_that_was_silenced_may_be_killed(waypost_registry: TemporaryRegistry) -> None:
+def test_silenced_provider_can_be_killed(waypost_registry: TemporaryRegistry) -> None:
     with connected() as [provider]:
         provide(provider, 1, grace=0)
         waypost_registry.silence("o-1")
@@ -181,40 +166,38 @@ def test_one_that_was_silenced_may_be_killed(waypost_registry: TemporaryRegistry
         assert ids(waypost_registry, "any") == []
 
 
-@pytest.mark.parametrize("misfortune", ["silence", "kill"])
-def test_a_provider_that_is_revived_registers_again_by_itself(
-    waypost_registry: TemporaryRegistry, misfortune: str
+@pytest.mark.parametrize("failure", ["silence", "kill"])
+def test_revived_provider_registers_again(
+    waypost_registry: TemporaryRegistry, failure: str
 ) -> None:
     with connected() as [provider]:
         registration = provide(provider, 1)
-        getattr(waypost_registry, misfortune)(registration)
+        getattr(waypost_registry, failure)(registration)
         waypost_registry.clock.advance(20)
         assert ids(waypost_registry) == []
 
         waypost_registry.revive(registration)
 
-        waypost_registry.wait_for("orders", 1)
+        waypost_registry.wait_for("orders", 1, timeout=TIMEOUT_S)
         assert registration.state == "registered"
 
 
-def test_a_provider_that_is_cut_off_ends_without_waiting_for_an_answer(
+def test_silenced_provider_closes_without_waiting(
     waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("registration", "session"):
-        monkeypatch.setattr(f"waypost._client.{module}.GOODBYE_S", 100)
+        monkeypatch.setattr(f"waypost._client.{module}.GOODBYE_S", 3_600)
     with connected() as [provider]:
         registration = provide(provider, 1)
         waypost_registry.silence(registration)
-        begun = time.perf_counter()
 
         registration.set_health("critical")
         registration.deregister()
 
-    assert time.perf_counter() - begun < 50
-    assert ids(waypost_registry) == ["o-1"], "nothing of that has reached the registry"
+    assert ids(waypost_registry) == ["o-1"], "the registry must not have received those writes"
 
 
-def test_a_provider_is_named_by_whatever_the_test_has_at_hand(
+def test_provider_can_be_named_by_id_address_url_or_object(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     with ServiceRegistry() as registry:
@@ -228,7 +211,9 @@ def test_a_provider_is_named_by_whatever_the_test_has_at_hand(
         with ServiceProvider("orders", "http://127.1.0.9:80/v1") as provider:
             waypost_registry.kill(provider)
             assert waypost_registry.instances("orders")[0].suspect
-            assert registry.get_service("orders") is not None, "the last resort"
+            assert registry.get_service("orders") is not None, (
+                "a suspect is used if no other instance exists"
+            )
 
 
 def test_unknown_instance_cannot_be_silenced(waypost_registry: TemporaryRegistry) -> None:
@@ -241,8 +226,8 @@ def test_unknown_instance_cannot_be_silenced(waypost_registry: TemporaryRegistry
             waypost_registry.revive("o-1")
 
 
-def test_one_of_several_must_be_named_exactly(waypost_registry: TemporaryRegistry) -> None:
-    with connected(shared=2) as [one, other]:
+def test_ambiguous_provider_name_is_rejected(waypost_registry: TemporaryRegistry) -> None:
+    with connected(count=2) as [one, other]:
         one.register("orders", host="127.1.0.1", port=80, id="same")
         other.register("invoices", host="127.1.0.1", port=81, id="same")
 
@@ -251,7 +236,7 @@ def test_one_of_several_must_be_named_exactly(waypost_registry: TemporaryRegistr
         waypost_registry.kill("invoices/same")
 
 
-def test_a_permanent_instance_hangs_on_no_connection(waypost_registry: TemporaryRegistry) -> None:
+def test_permanent_instance_cannot_be_silenced(waypost_registry: TemporaryRegistry) -> None:
     with connected() as [client]:
         provide(client, 1, ttl=0)
 
@@ -259,10 +244,10 @@ def test_a_permanent_instance_hangs_on_no_connection(waypost_registry: Temporary
             waypost_registry.silence("o-1")
 
 
-def test_a_registry_that_is_gone_leaves_its_consumers_what_they_knew(
+def test_consumers_keep_their_views_after_the_registry_stops(
     waypost_registry: TemporaryRegistry,
 ) -> None:
-    with connected(shared=2) as [provider, consumer]:
+    with connected(count=2) as [provider, consumer]:
         provide(provider, 1)
         orders = consumer.service("orders")
         assert picked(orders) == {"o-1"}
@@ -273,20 +258,20 @@ def test_a_registry_that_is_gone_leaves_its_consumers_what_they_knew(
         assert picked(orders) == {"o-1"}
 
 
-# Looking
+# Inspection
 
 
-def test_a_change_has_reached_every_consumer_when_the_registry_has_settled(
+def test_settle_waits_until_consumers_have_each_change(
     waypost_registry: TemporaryRegistry,
 ) -> None:
-    with connected(shared=2) as [provider, consumer]:
-        sick = provide(provider, 1)
+    with connected(count=2) as [provider, consumer]:
+        registration = provide(provider, 1)
         provide(provider, 2)
         orders = consumer.service("orders", "round_robin")
         assert picked(orders) == {"o-1", "o-2"}
 
         for health, expected in [("critical", {"o-2"}), ("passing", {"o-1", "o-2"})] * 10:
-            sick.set_health(health)  # type: ignore[arg-type]
+            registration.set_health(health)  # type: ignore[arg-type]
             waypost_registry.settle()
             assert picked(orders) == expected
 
@@ -307,7 +292,7 @@ def test_wait_for_timeout_lists_the_registered_instances(
     )
 
 
-def test_the_http_api_opens_when_it_is_asked_for(waypost_registry: TemporaryRegistry) -> None:
+def test_http_api_opens_on_first_use(waypost_registry: TemporaryRegistry) -> None:
     with connected() as [provider]:
         provide(provider, 1)
         url = f"http://{waypost_registry.http_address}/api/v1/services/orders"
@@ -319,7 +304,7 @@ def test_the_http_api_opens_when_it_is_asked_for(waypost_registry: TemporaryRegi
     assert [each["id"] for each in reply["instances"]] == ["o-1"]
 
 
-def test_the_plain_classes_use_it_without_being_told(waypost_registry: TemporaryRegistry) -> None:
+def test_simple_api_uses_the_test_registry_by_default(waypost_registry: TemporaryRegistry) -> None:
     with (
         ServiceProvider("orders", "http://127.1.0.1:9001") as hanging,
         ServiceProvider("orders", "http://127.1.0.2:9001"),

@@ -6,11 +6,12 @@ import threading
 import pytest
 
 import waypost
+from tests.support.waiting import TIMEOUT_S
 from waypost import testing
 from waypost.testing._registry import TemporaryRegistry
 
 
-async def test_an_asyncio_test_awaits_it_while_its_clients_run_on_the_same_loop() -> None:
+async def test_async_registry_controls_asyncio_clients() -> None:
     async with (
         testing.registry() as registry,
         waypost.connect(registry.address, cache_dir=None) as first,
@@ -29,7 +30,7 @@ async def test_an_asyncio_test_awaits_it_while_its_clients_run_on_the_same_loop(
         assert {orders.pick().id for _ in range(10)} == {"o-2"}
         assert [each.id for each in await registry.instances("orders", "any")] == ["o-2"]
         await registry.revive(hanging)
-        await registry.wait_for("orders", 2)
+        await registry.wait_for("orders", 2, timeout=TIMEOUT_S)
         assert {orders.pick().id for _ in range(10)} == {"o-1", "o-2"}
         await registry.kill("o-2")
         await registry.settle()
@@ -39,7 +40,7 @@ async def test_an_asyncio_test_awaits_it_while_its_clients_run_on_the_same_loop(
         assert orders.pick().id == "o-1"
 
 
-async def test_blocking_the_loop_that_the_clients_run_on_is_refused(
+async def test_blocking_call_on_an_event_loop_is_rejected(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     with pytest.raises(RuntimeError, match="would block the event loop of the test"):
@@ -47,26 +48,26 @@ async def test_blocking_the_loop_that_the_clients_run_on_is_refused(
     await asyncio.to_thread(waypost_registry.clock.advance, 1)
 
 
-def test_each_has_an_address_and_a_thread_of_its_own_and_leaves_neither() -> None:
+def test_each_registry_has_its_own_address_and_thread() -> None:
     before = set(threading.enumerate())
 
     with testing.registry() as one, testing.registry() as other:
         assert one.address != other.address
         assert len(set(threading.enumerate()) - before) == 2
 
-    assert set(threading.enumerate()) == before
+    assert set(threading.enumerate()) <= before
 
 
-def test_a_test_that_fails_stops_it_all_the_same() -> None:
+def test_registry_stops_when_the_test_raises() -> None:
     before = set(threading.enumerate())
 
     with pytest.raises(ZeroDivisionError), testing.registry():
         raise ZeroDivisionError
 
-    assert set(threading.enumerate()) == before
+    assert set(threading.enumerate()) <= before
 
 
-def test_clients_that_are_left_open_hold_up_nothing() -> None:
+def test_open_clients_do_not_block_the_shutdown() -> None:
     with testing.registry() as registry:
         client = waypost.connect(registry.address, cache_dir=None).blocking()
         client.register("orders", host="127.1.0.1", port=80)

@@ -8,7 +8,7 @@ from waypost.errors import Overloaded
 ORDER: list[Kind] = ["list", "watch", "register", "deregister"]
 
 
-def test_everything_is_admitted_while_little_waits() -> None:
+def test_all_kinds_are_admitted_under_low_load() -> None:
     for kind in ORDER:
         Admission(100, 1000).admit(kind, 10, 100)
 
@@ -22,7 +22,7 @@ def test_admission_follows_priority_order_at_any_load(waiting: int) -> None:
     assert admitted == sorted(admitted)
 
 
-def test_bytes_count_as_well_as_commands() -> None:
+def test_waiting_bytes_count_toward_the_limit() -> None:
     with pytest.raises(Overloaded, match="KiB"):
         Admission(100, 1000).admit("deregister", 1, 1000)
 

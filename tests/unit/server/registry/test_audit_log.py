@@ -32,19 +32,19 @@ from waypost._server.registry.auth.audit_log import AuditTrail, time_text
 from waypost.model import Instance
 
 BY = ActFor("operator", 0, "http", "10.0.0.7")
-SECRET = b"what nobody else may read"
+SECRET = b"secret value"
 WALL_MS = 1_700_000_000_123
 
 
 def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
-    """So many registrations, each in an entry of its own."""
+    """Apply ``count`` entries that each contain ``size`` registrations."""
     feed = Feed()
-    made = []
+    applied_entries = []
     for index in range(1, count + 1):
         instance = Instance(service="orders", id=f"i{index}", host="10.0.0.1", port=80)
         batch = LogBatch(1, [[BY, *[Register(instance)] * size]], wall_ms=WALL_MS + index)
-        made.append((index, apply_entry(feed.catalog, index, batch)))
-    return made
+        applied_entries.append((index, apply_entry(feed.catalog, index, batch)))
+    return applied_entries
 
 
 def audit_lines(directory: Path, since: str = "") -> list[dict[str, Any]]:
@@ -52,7 +52,7 @@ def audit_lines(directory: Path, since: str = "") -> list[dict[str, Any]]:
         return [json.loads(line) for chunk in trail.lines(since) for line in chunk.splitlines()]
 
 
-def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
+def test_line_has_actor_address_time_and_commands_but_no_secret(
     tmp_path: Path,
 ) -> None:
     instance = Instance(service="orders", id="i1", host="10.0.0.1", port=80, meta={"a": "x" * 99})
@@ -101,7 +101,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
 
 
 @pytest.mark.parametrize(("port", "name"), [(80, ""), (0, ""), (80, "Orders")])
-def test_fast_path_writes_the_generic_line_for_an_instance_on_a_node(port: int, name: str) -> None:
+def test_fast_and_generic_descriptions_are_equal(port: int, name: str) -> None:
     command = Register(Instance("orders", "i1", "10.0.0.1", port, node="web-1", name=name))
 
     generic = {"what": "register"} | audit_log._fields(command)
@@ -141,19 +141,19 @@ def test_override_is_logged_without_metadata_values(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("torn", [b"", b'{"time":"2023-11-14T22:13:20.130Z","revi'])
 def test_entries_replayed_after_a_restart_are_logged_once(tmp_path: Path, torn: bytes) -> None:
-    made = entries(5)
-    for known, of_log in ((3, made[:3]), (5, made)):
+    applied_entries = entries(5)
+    for last, replayed in ((3, applied_entries[:3]), (5, applied_entries)):
         trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
-        for revision, applied in of_log:
+        for revision, applied in replayed:
             trail.applied(revision, applied)
         trail.close()
-        assert [line["revision"] for line in audit_lines(tmp_path)] == list(range(1, known + 1))
+        assert [line["revision"] for line in audit_lines(tmp_path)] == list(range(1, last + 1))
         (file,) = (tmp_path / audit_log.FOLDER).iterdir()
         with file.open("ab") as end:
             end.write(torn)
 
 
-def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
+def test_rotation_keeps_the_newest_lines_searchable_by_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
@@ -173,7 +173,7 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
     assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3
 
 
-def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: Path) -> None:
+def test_denials_are_merged_per_identity_and_minute(tmp_path: Path) -> None:
     now_ms = [WALL_MS]
     with contextlib.closing(AuditTrail(str(tmp_path), lambda: now_ms[0])) as trail:
         for _ in range(2):
@@ -190,7 +190,7 @@ def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: P
 
 
 @pytest.mark.parametrize("flood", ["refused", "repeated", "distinct"])
-def test_a_flood_of_writes_does_not_displace_other_lines(
+def test_flood_of_writes_does_not_displace_other_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
 ) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 4_000)
@@ -215,7 +215,7 @@ def test_a_flood_of_writes_does_not_displace_other_lines(
     assert max(sizes) < 4_500
 
 
-def test_a_flood_of_denials_does_not_displace_the_access_log_of_others(
+def test_flood_of_denials_does_not_displace_other_identities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 2_000)

@@ -13,7 +13,7 @@ from waypost._server.registry.writes.cluster_time import RECORD_EVERY_MS, Cluste
 MS = 1_000_000
 
 
-def test_it_continues_from_the_highest_stamp_whatever_the_local_clock_says() -> None:
+def test_time_continues_from_the_highest_applied_stamp() -> None:
     time = ClusterTime(highest_applied_ms=5_000, now_ns=99 * MS)
 
     assert time.stamp(99 * MS) == 5_000
@@ -21,7 +21,7 @@ def test_it_continues_from_the_highest_stamp_whatever_the_local_clock_says() -> 
 
 
 @given(st.lists(st.integers(0, 10**15)))
-def test_it_never_runs_backwards(clock: list[int]) -> None:
+def test_time_never_runs_backward(clock: list[int]) -> None:
     time = ClusterTime(1_000, 0)
 
     stamps = [time.stamp(now) for now in clock]
@@ -30,7 +30,8 @@ def test_it_never_runs_backwards(clock: list[int]) -> None:
     assert all(stamp >= 1_000 for stamp in stamps)
 
 
-def test_time_is_recorded_hourly_and_after_a_jump_while_a_token_can_expire() -> None:
+def test_time_is_recorded_hourly_and_after_a_clock_jump() -> None:
+    """The record is needed only while a token can expire."""
     catalog, wall_ms = Catalog(), [10**12]
     catalog.now_ms, catalog.wall_ms = 5_000, wall_ms[0]
     clock = ClusterClock(lambda: wall_ms[0])
@@ -47,7 +48,7 @@ def test_time_is_recorded_hourly_and_after_a_jump_while_a_token_can_expire() -> 
     assert is_due(RECORD_EVERY_MS)
 
 
-def test_correction_is_recorded_at_once_but_the_same_jump_is_not_repeated() -> None:
+def test_clock_correction_is_recorded_immediately_and_once() -> None:
     catalog, wall_ms = Catalog(), [10**12 - 10**9]
     catalog.now_ms = catalog.wall_ms = 10**12
     catalog.identities.next_end_ms = 2 * 10**12
@@ -64,7 +65,7 @@ def test_correction_is_recorded_at_once_but_the_same_jump_is_not_repeated() -> N
 @pytest.mark.parametrize(
     ("error_before_ms", "error_after_ms"), [(-(10**9), 0), (-(10**9), -(10**9)), (10**9, 10**9)]
 )
-def test_downtime_is_right_if_a_wrong_clock_stays_wrong_or_catches_up(
+def test_downtime_is_correct_despite_a_wrong_wall_clock(
     error_before_ms: int, error_after_ms: int
 ) -> None:
     catalog = Catalog()

@@ -146,7 +146,7 @@ def silence(providers: list[Provider], is_silent: bool = True) -> list[Provider]
     return providers
 
 
-def test_silent_providers_of_different_services_and_nodes_are_kept_for_a_bounded_time() -> None:
+def test_pause_spans_services_and_nodes_and_is_bounded() -> None:
     cluster, services = Cluster(), ("orders", "stock", "mail")
     for service in services:
         silence(cluster.provide(service, 1, owner=service))
@@ -173,7 +173,7 @@ def test_few_silent_providers_are_evicted_on_time(silent: int, alive: int) -> No
     assert cluster.registered("orders") == alive
 
 
-def test_many_responsive_providers_of_other_services_do_not_prevent_a_pause() -> None:
+def test_responsive_services_do_not_prevent_a_pause() -> None:
     cluster = Cluster()
     cluster.provide("stock", 100)
     silence(cluster.provide("orders", 3))
@@ -183,7 +183,7 @@ def test_many_responsive_providers_of_other_services_do_not_prevent_a_pause() ->
     assert cluster.usable("orders") == 3
 
 
-def test_providers_return_one_by_one_and_a_dead_one_is_then_evicted() -> None:
+def test_dead_provider_is_evicted_after_the_others_return() -> None:
     cluster = Cluster()
     providers = silence(cluster.provide("orders", 4))
     cluster.run(30)
@@ -201,7 +201,7 @@ def test_providers_return_one_by_one_and_a_dead_one_is_then_evicted() -> None:
     assert cluster.paused == {0}
 
 
-def test_providers_that_close_drain_or_deregister_leave_during_a_pause() -> None:
+def test_explicit_departures_take_effect_during_a_pause() -> None:
     cluster = Cluster()
     *silent, killed = cluster.provide("orders", 7)
     silence(silent)
@@ -230,7 +230,7 @@ def test_lock_session_expires_on_time_during_a_pause() -> None:
     assert cluster.catalog.lock_sessions.find("lock") is None
 
 
-def test_abandoned_sessions_of_one_identity_do_not_pause_eviction_for_another() -> None:
+def test_one_identity_cannot_pause_eviction_for_another() -> None:
     cluster = Cluster()
     silence(cluster.provide("noise", 50, owner="mallory"))
     silence(cluster.provide("orders", 1, owner="ann"))
@@ -251,7 +251,7 @@ def test_earlier_pause_does_not_cover_a_provider_that_hangs_later() -> None:
     assert cluster.registered("orders") == 0
 
 
-def test_pause_of_a_lost_nodes_sessions_keeps_its_bound_across_a_leader_change() -> None:
+def test_pause_keeps_its_bound_across_a_leader_change() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3, on="c"))
     cluster.lost.add("c")
@@ -292,7 +292,7 @@ def rare_renewers(*offsets_s: int) -> tuple[Cluster, dict[Provider, int]]:
 @pytest.mark.parametrize(
     ("offsets_s", "kept"), [((0, 2, 4), [1, 1, 1]), ((0, 5, 5), [0, 1, 1]), ((0, 2), [0, 0])]
 )
-def test_providers_that_renew_at_different_times_count_as_silent_together(
+def test_staggered_renewers_count_as_silent_together(
     offsets_s: tuple[int, ...], kept: list[int]
 ) -> None:
     cluster, _ = rare_renewers(*offsets_s)

@@ -1,4 +1,4 @@
-"""A node lists expired instances only while it knows that calling them is right."""
+"""A node lists an expired instance only while it can rule out that the instance was withdrawn."""
 
 import pytest
 
@@ -20,7 +20,9 @@ from waypost._server.registry.sessions import expired_instances
 from waypost._server.registry.sessions.expired_instances import PER_SERVICE_MAX, ExpiredInstances
 
 
-class World:
+class ExpiryHarness:
+    """A catalog whose entries are passed to ``ExpiredInstances``."""
+
     def __init__(self, catalog: Catalog | None = None) -> None:
         self.feed = Feed(catalog)
         self.expired = ExpiredInstances(lambda: self.feed.catalog)
@@ -40,78 +42,78 @@ class World:
         return [record.instance.id for record in (await self.expired.of("orders"))[1]]
 
 
-async def test_revocation_withdraws_the_expired_instances_of_that_identity() -> None:
-    world = World()
+async def test_revocation_withdraws_the_identitys_expired_instances() -> None:
+    harness = ExpiryHarness()
     for port, name in enumerate(("ann", "bob"), 1):
-        world.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
-        generation = world.feed.catalog.identities.by_name[name].generation
-        world.expire(name, ActFor(name, generation), port=port)
-    assert await world.listed() == ["ann", "bob"]
+        harness.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
+        generation = harness.feed.catalog.identities.by_name[name].generation
+        harness.expire(name, ActFor(name, generation), port=port)
+    assert await harness.listed() == ["ann", "bob"]
 
-    world.apply(RevokeIdentity("ann"))
+    harness.apply(RevokeIdentity("ann"))
 
-    assert await world.listed() == ["bob"]
+    assert await harness.listed() == ["bob"]
 
 
 async def test_only_a_later_user_of_the_address_withdraws_an_instance() -> None:
-    world = World()
-    world.expire("old", later_ms=0)
-    world.expire("new", later_ms=0)
+    harness = ExpiryHarness()
+    harness.expire("old", later_ms=0)
+    harness.expire("new", later_ms=0)
 
-    assert await world.listed() == ["new"]
+    assert await harness.listed() == ["new"]
 
 
 async def test_instance_that_returned_and_left_elsewhere_is_not_listed() -> None:
-    world = World()
-    world.expire("o-1")
+    harness = ExpiryHarness()
+    harness.expire("o-1")
 
-    world.apply(Register(instance("o-1", port=1)))
-    world.apply(Deregister("orders", "o-1"))
+    harness.apply(Register(instance("o-1", port=1)))
+    harness.apply(Deregister("orders", "o-1"))
 
-    assert await world.listed() == []
+    assert await harness.listed() == []
 
 
 async def test_instance_is_not_listed_after_a_gap_in_the_history() -> None:
-    world = World(Catalog(History(changes_max=4)))
-    world.expire("o-1")
+    harness = ExpiryHarness(Catalog(History(changes_max=4)))
+    harness.expire("o-1")
 
     for port in range(1, 10):
-        world.apply(Register(instance("s-1", "stock", port=port)))
+        harness.apply(Register(instance("s-1", "stock", port=port)))
 
-    assert await world.listed() == []
+    assert await harness.listed() == []
 
 
 async def test_number_of_expired_instances_per_service_is_bounded() -> None:
-    world = World()
+    harness = ExpiryHarness()
 
     for port in range(1, PER_SERVICE_MAX + 10):
-        world.expire(f"o-{port}", port=port)
+        harness.expire(f"o-{port}", port=port)
 
-    assert len(await world.listed()) == len(world.expired) == PER_SERVICE_MAX
+    assert len(await harness.listed()) == len(harness.expired) == PER_SERVICE_MAX
 
 
-async def test_address_that_was_taken_before_a_gap_in_the_history_is_not_listed() -> None:
-    world = World(Catalog(History(changes_max=4)))
+async def test_address_reused_before_a_history_gap_is_not_listed() -> None:
+    harness = ExpiryHarness(Catalog(History(changes_max=4)))
     for port, name in enumerate(("taken", "free"), 1):
-        world.apply(Attach(name, "a", 1_000, 0), Register(instance(name, port=port), name))
-    world.apply(Register(instance("s-1", "stock", port=1)))
+        harness.apply(Attach(name, "a", 1_000, 0), Register(instance(name, port=port), name))
+    harness.apply(Register(instance("s-1", "stock", port=1)))
     for port in range(10, 20):
-        world.apply(Register(instance("x-1", "odd", port=port)))
+        harness.apply(Register(instance("x-1", "odd", port=port)))
 
-    for session in list(world.feed.catalog.sessions):
-        world.apply(Expire(session.id, session.attachment))
+    for session in list(harness.feed.catalog.sessions):
+        harness.apply(Expire(session.id, session.attachment))
 
-    assert await world.listed() == ["free"]
+    assert await harness.listed() == ["free"]
 
 
-async def test_one_identity_does_not_displace_the_expired_instances_of_another(
+async def test_one_identity_cannot_displace_the_instances_of_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(expired_instances, "BYTES_MAX", 3_000)
-    world = World()
+    harness = ExpiryHarness()
     for port, name in enumerate(("ann", *["odd"] * 8), 1):
-        world.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
-        generation = world.feed.catalog.identities.by_name[name].generation
-        world.expire(f"{name}-{port}", ActFor(name, generation), port=port)
+        harness.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
+        generation = harness.feed.catalog.identities.by_name[name].generation
+        harness.expire(f"{name}-{port}", ActFor(name, generation), port=port)
 
-    assert await world.listed() == ["ann-1", "odd-7", "odd-8", "odd-9"]
+    assert await harness.listed() == ["ann-1", "odd-7", "odd-8", "odd-9"]

@@ -1,3 +1,5 @@
+"""Tests for waking the blocking queries that wait for keys, lock sessions and events."""
+
 from typing import SupportsIndex
 
 from hypothesis import given
@@ -7,7 +9,7 @@ from waypost._server.catalog.state import Touched
 from waypost._server.registry.reads.key_waits import KeyWaits
 
 
-class Woken:
+class WakeCounter:
     def __init__(self) -> None:
         self.times = 0
 
@@ -19,9 +21,9 @@ def touched(*keys: str, holders: bool = False, events: bool = False) -> Touched:
     return Touched(dict.fromkeys(keys), holders, events)
 
 
-def test_a_change_wakes_who_waits_for_it_and_nobody_else() -> None:
+def test_change_wakes_only_matching_waiters() -> None:
     waits = KeyWaits()
-    key, other, prefix, longer, every, holders, events = (Woken() for _ in range(7))
+    key, other, prefix, longer, every, holders, events = (WakeCounter() for _ in range(7))
     waits.on_key("a/b", key)
     waits.on_key("a", other)
     waits.on_prefix("a/", prefix)
@@ -39,9 +41,9 @@ def test_a_change_wakes_who_waits_for_it_and_nobody_else() -> None:
     assert [each.times for each in woken] == [1, 0, 1, 0, 2, 1, 1]
 
 
-def test_one_entry_wakes_somebody_once_though_many_keys_changed() -> None:
+def test_entry_with_many_keys_wakes_a_waiter_once() -> None:
     waits = KeyWaits()
-    prefix = Woken()
+    prefix = WakeCounter()
     waits.on_prefix("a/", prefix)
 
     waits.publish(touched(*(f"a/{number}" for number in range(100))))
@@ -51,12 +53,12 @@ def test_one_entry_wakes_somebody_once_though_many_keys_changed() -> None:
 
 def test_removed_waiter_is_not_woken_and_leaves_no_state() -> None:
     waits = KeyWaits()
-    one, two = Woken(), Woken()
+    one, two = WakeCounter(), WakeCounter()
     removals = [waits.on_prefix("a/", one), waits.on_prefix("a/", two), waits.on_key("a/b", one)]
     removals += [waits.on_lock_sessions(one), waits.on_events(one)]
 
     removals[0]()
-    removals[0]()  # twice does nothing
+    removals[0]()  # Removal is idempotent.
     waits.publish(touched("a/x"))
     assert (one.times, two.times) == (0, 1)
     for remove in removals:
@@ -68,9 +70,9 @@ def test_removed_waiter_is_not_woken_and_leaves_no_state() -> None:
     assert left == ({}, {}, {}, {})
 
 
-def test_waiter_that_removes_itself_when_woken_does_not_affect_others() -> None:
+def test_waiter_can_remove_itself_when_woken() -> None:
     waits = KeyWaits()
-    other = Woken()
+    other = WakeCounter()
 
     def leave() -> None:
         remove()
@@ -84,9 +86,9 @@ def test_waiter_that_removes_itself_when_woken_does_not_affect_others() -> None:
     assert other.times == 2
 
 
-def test_a_catalog_that_was_replaced_wakes_everybody() -> None:
+def test_wake_all_wakes_every_kind_of_waiter() -> None:
     waits = KeyWaits()
-    key, prefix, holders = Woken(), Woken(), Woken()
+    key, prefix, holders = WakeCounter(), WakeCounter(), WakeCounter()
     waits.on_key("a", key)
     waits.on_prefix("b", prefix)
     waits.on_lock_sessions(holders)
@@ -98,7 +100,7 @@ def test_a_catalog_that_was_replaced_wakes_everybody() -> None:
 
 @given(st.sets(st.text("ab", max_size=3)), st.sets(st.text("ab", max_size=4)))
 def test_change_wakes_exactly_the_prefixes_of_its_keys(prefixes: set[str], keys: set[str]) -> None:
-    waits, woken = KeyWaits(), {prefix: Woken() for prefix in prefixes}
+    waits, woken = KeyWaits(), {prefix: WakeCounter() for prefix in prefixes}
     for prefix, wake in woken.items():
         waits.on_prefix(prefix, wake)
 
@@ -120,7 +122,7 @@ def test_lookups_do_not_grow_with_keys_times_prefix_lengths() -> None:
 
     waits = KeyWaits()
     for length in range(50):
-        waits.on_prefix("a" * length, Woken())
+        waits.on_prefix("a" * length, WakeCounter())
 
     waits.publish(touched(*(Key(f"{number:050}") for number in range(50))))
 

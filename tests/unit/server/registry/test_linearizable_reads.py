@@ -6,88 +6,88 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from waypost._server.registry.reads import linearizable as reads_module
-from waypost._server.registry.reads.linearizable import LinearizableReads
+from tests.support.virtual_time import now_s, on_virtual_time
+from tests.support.waiting import wait_until
+from waypost._server.registry.reads.linearizable import BARRIER_TIMEOUT_S, LinearizableReads
 from waypost.errors import ProtocolViolation, Unavailable
+
+pytestmark = on_virtual_time
 
 
 @asynccontextmanager
 async def scenario() -> AsyncIterator[tuple[LinearizableReads, list[int]]]:
     requests: list[int] = []
-    async with asyncio.timeout(30):
-        yield LinearizableReads(requests.append, asyncio.get_running_loop()), requests
+    yield LinearizableReads(requests.append, asyncio.get_running_loop()), requests
 
 
-async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
-    """A read whose round has begun, unless another one is under way."""
+async def start_read(rounds: LinearizableReads) -> "asyncio.Future[None]":
+    """Start a read, and let its round begin unless another round is in progress."""
     task = rounds.barrier()
     for _ in range(3):
         await asyncio.sleep(0)
     return task
 
 
-async def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
-    async with scenario() as (rounds, request):
+async def test_concurrent_reads_share_a_round() -> None:
+    async with scenario() as (rounds, requests):
         reads = [rounds.barrier() for _ in range(9)]
-        while not request:
-            await asyncio.sleep(0)
+        await wait_until(lambda: requests, "a round has begun")
         rounds.caught_up(-1)
 
         await asyncio.gather(*reads)
 
-        assert request == [-1]
+        assert requests == [-1]
 
 
 async def test_read_started_during_a_round_waits_for_the_next_round() -> None:
-    async with scenario() as (rounds, request):
-        first = await begun(rounds)
-        second, third = await begun(rounds), await begun(rounds)
-        assert request == [-1]
+    async with scenario() as (rounds, requests):
+        first = await start_read(rounds)
+        second, third = await start_read(rounds), await start_read(rounds)
+        assert requests == [-1]
 
         rounds.caught_up(-1)
         await first
 
-        assert request == [-1, -2]
+        assert requests == [-1, -2]
         assert not second.done()
         rounds.caught_up(-2)
         await asyncio.gather(second, third)
-        assert request == [-1, -2]
+        assert requests == [-1, -2]
 
 
-async def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
-    async with scenario() as (rounds, request):
-        first = await begun(rounds)
-        rounds.refused(-1, Unavailable("nobody leads"))
-        second = await begun(rounds)
-        assert request == [-1], "it is not asked again at once"
-        while len(request) < 2:
-            await asyncio.sleep(0.001)
+async def test_refused_round_is_retried_after_a_delay() -> None:
+    async with scenario() as (rounds, requests):
+        first = await start_read(rounds)
+        rounds.refused(-1, Unavailable("no leader"))
+        second = await start_read(rounds)
+        assert requests == [-1], "the retry must be delayed"
+        await wait_until(lambda: len(requests) >= 2, "the round is retried")
 
         rounds.caught_up(-1)
-        assert not first.done(), "that round was over"
+        assert not first.done(), "a response for the refused round must be ignored"
         rounds.caught_up(-2)
         await asyncio.gather(first, second)
 
 
 async def test_non_retryable_error_is_raised_to_the_reader() -> None:
-    async with scenario() as (rounds, request):
-        first = await begun(rounds)
-        second = await begun(rounds)
+    async with scenario() as (rounds, requests):
+        first = await start_read(rounds)
+        second = await start_read(rounds)
         rounds.refused(-1, ProtocolViolation("a log of another kind"))
         with pytest.raises(ProtocolViolation):
             await first
 
-        assert request == [-1, -2]
+        assert requests == [-1, -2]
         rounds.caught_up(-2)
         await second
 
 
-async def test_a_reader_who_went_away_takes_nobody_along() -> None:
+async def test_canceled_read_does_not_affect_other_reads() -> None:
     async with scenario() as (rounds, _):
-        first, second = await begun(rounds), await begun(rounds)
-        third = await begun(rounds)
-        for gone in (first, second):
-            gone.cancel()
+        first, second = await start_read(rounds), await start_read(rounds)
+        third = await start_read(rounds)
+        for abandoned in (first, second):
+            abandoned.cancel()
         await asyncio.gather(first, second, return_exceptions=True)
 
         rounds.caught_up(-1)
@@ -96,34 +96,30 @@ async def test_a_reader_who_went_away_takes_nobody_along() -> None:
         await third
 
 
-async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads_module, "BARRIER_TIMEOUT_S", 0.05)
-
-    async with scenario() as (rounds, request):
-        loop = asyncio.get_running_loop()
-        first_at = loop.time()
-        first = await begun(rounds)
-        await asyncio.sleep(0.03)
-        second_at = loop.time()
-        second = await begun(rounds)
+async def test_each_read_times_out_at_its_own_deadline() -> None:
+    async with scenario() as (rounds, requests):
+        began_s = now_s()
+        first = await start_read(rounds)
+        await asyncio.sleep(3)
+        second = await start_read(rounds)
 
         with pytest.raises(Unavailable, match="No quorum"):
             await first
-        assert loop.time() - first_at >= 0.05
+        assert now_s() - began_s == pytest.approx(BARRIER_TIMEOUT_S)
         assert not second.done()
         with pytest.raises(Unavailable, match="No quorum"):
             await second
-        assert loop.time() - second_at >= 0.05
-        assert request == [-1]
+        assert now_s() - began_s == pytest.approx(3 + BARRIER_TIMEOUT_S)
+        assert requests == [-1]
 
 
 async def test_reading_in_a_loop_yields_to_other_tasks() -> None:
     async with scenario() as (_, _):
 
         def confirm(request_id: int) -> None:
-            alone.caught_up(request_id)
+            single_node.caught_up(request_id)
 
-        alone = LinearizableReads(confirm, asyncio.get_running_loop())
+        single_node = LinearizableReads(confirm, asyncio.get_running_loop())
         is_over = False
 
         def end() -> None:
@@ -132,15 +128,15 @@ async def test_reading_in_a_loop_yields_to_other_tasks() -> None:
 
         asyncio.get_running_loop().call_soon(end)
         while not is_over:
-            await alone.barrier()
+            await single_node.barrier()
 
 
-async def test_at_the_end_all_are_told_and_nobody_is_taken_on() -> None:
-    async with scenario() as (rounds, request):
-        first, second = await begun(rounds), await begun(rounds)
+async def test_refuse_all_fails_pending_and_future_reads() -> None:
+    async with scenario() as (rounds, requests):
+        first, second = await start_read(rounds), await start_read(rounds)
         rounds.refuse_all(Unavailable("the node is stopping"))
 
-        for task in (first, second, await begun(rounds)):
+        for task in (first, second, await start_read(rounds)):
             with pytest.raises(Unavailable, match="stopping"):
                 await task
-        assert request == [-1]
+        assert requests == [-1]

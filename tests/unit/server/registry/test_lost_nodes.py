@@ -1,3 +1,5 @@
+"""The leader expires the sessions of a node that has been unreachable for a whole lease."""
+
 from collections.abc import Iterable
 
 from waypost._protocol.commands import Command, Expire
@@ -9,7 +11,7 @@ from waypost._server.registry.sessions.lost_nodes import LOOK_NS, MOVED_MIN, Los
 S = 1_000_000_000
 
 
-class World:
+class Leader:
     """A leader ``a``, and the sessions that each node owns."""
 
     def __init__(self) -> None:
@@ -22,20 +24,20 @@ class World:
             lambda name: len(self.sessions[name]),
             lambda name: self.last_contact.get(name, 0),
         )
-        self.absences = LostNodes("a", owners, self.proposed.append, EvictionPause(Catalog, int))
+        self.lost_nodes = LostNodes("a", owners, self.proposed.append, EvictionPause(Catalog, int))
 
     def of(self, name: str) -> Iterable[Session]:
         return self.sessions.get(name, ())
 
     def attach(self, session: str, node: str, ttl_ms: int, attachment: int = 1) -> None:
-        held = Session(session, node, attachment, ttl_ms, 0, [], 64)
-        self.sessions.setdefault(node, []).append(held)
+        entry = Session(session, node, attachment, ttl_ms, 0, [], 64)
+        self.sessions.setdefault(node, []).append(entry)
 
-    def look(self, seconds: float, until: float) -> None:
-        """Let the leader look several times, from ``seconds`` on."""
-        now = int(seconds * S)
-        while now <= until * S:
-            self.absences.tick(now)
+    def run(self, from_s: float, to_s: float) -> None:
+        """Run the leader's periodic check from ``from_s`` to ``to_s``."""
+        now = int(from_s * S)
+        while now <= to_s * S:
+            self.lost_nodes.tick(now)
             now += LOOK_NS
 
     @property
@@ -43,106 +45,106 @@ class World:
         return [(each.session, each.attachment) for each in self.proposed if type(each) is Expire]
 
 
-def test_the_sessions_of_a_lost_node_end_after_a_whole_lease_without_it() -> None:
-    world = World()
-    world.attach("short", "b", 2_000, attachment=7)
-    world.attach("long", "b", 10_000, attachment=8)
-    world.absences.begin(0)
-    world.last_contact["b"] = 5 * S
+def test_sessions_of_a_lost_node_expire_after_a_whole_lease() -> None:
+    leader = Leader()
+    leader.attach("short", "b", 2_000, attachment=7)
+    leader.attach("long", "b", 10_000, attachment=8)
+    leader.lost_nodes.begin(0)
+    leader.last_contact["b"] = 5 * S
 
-    world.look(5, 6.9)
-    assert world.expired == []
-    world.look(7, 7.5)
-    assert world.expired == [("short", 7)]
-    world.look(7.5, 14.9)
-    assert ("long", 8) not in world.expired
-    world.look(15, 15.5)
-    assert ("long", 8) in world.expired
-
-
-def test_a_new_leader_grants_every_session_a_whole_lease_first() -> None:
-    world = World()
-    world.attach("s", "b", 2_000)
-    world.absences.begin(100 * S)  # and b was never heard
-
-    world.look(100, 101.9)
-    assert world.expired == []
-    world.look(102, 102.5)
-    assert world.expired == [("s", 1)]
+    leader.run(5, 6.9)
+    assert leader.expired == []
+    leader.run(7, 7.5)
+    assert leader.expired == [("short", 7)]
+    leader.run(7.5, 14.9)
+    assert ("long", 8) not in leader.expired
+    leader.run(15, 15.5)
+    assert ("long", 8) in leader.expired
 
 
-def test_a_node_that_is_heard_keeps_its_sessions_and_the_leader_its_own() -> None:
-    world = World()
-    world.attach("theirs", "b", 500)
-    world.attach("own", "a", 500)
-    world.absences.begin(0)
+def test_new_leader_grants_every_session_a_whole_lease() -> None:
+    leader = Leader()
+    leader.attach("s", "b", 2_000)
+    leader.lost_nodes.begin(100 * S)  # The leader has had no contact with b.
+
+    leader.run(100, 101.9)
+    assert leader.expired == []
+    leader.run(102, 102.5)
+    assert leader.expired == [("s", 1)]
+
+
+def test_sessions_of_reachable_nodes_are_not_expired() -> None:
+    leader = Leader()
+    leader.attach("theirs", "b", 500)
+    leader.attach("own", "a", 500)
+    leader.lost_nodes.begin(0)
     now = 0.0
     while now < 10:
-        world.last_contact["b"] = int(now * S)
-        world.look(now, now)
+        leader.last_contact["b"] = int(now * S)
+        leader.run(now, now)
         now += 0.25
 
-    assert world.expired == []
+    assert leader.expired == []
 
 
-def test_time_in_which_the_leader_stood_still_is_held_against_nobody() -> None:
-    world = World()
-    world.attach("s", "b", 2_000)
-    world.absences.begin(0)
-    world.absences.stalled(60 * S)
+def test_leader_stall_does_not_count_toward_leases() -> None:
+    leader = Leader()
+    leader.attach("s", "b", 2_000)
+    leader.lost_nodes.begin(0)
+    leader.lost_nodes.stalled(60 * S)
 
-    world.look(60, 61.9)
-    assert world.expired == []
+    leader.run(60, 61.9)
+    assert leader.expired == []
 
 
 def test_uncommitted_expiry_is_proposed_again() -> None:
-    world = World()
-    world.attach("s", "b", 500)
-    world.absences.begin(0)
+    leader = Leader()
+    leader.attach("s", "b", 500)
+    leader.lost_nodes.begin(0)
 
-    world.look(0, 20)
+    leader.run(0, 20)
 
-    assert len(world.expired) > 1
-    assert set(world.expired) == {("s", 1)}
+    assert len(leader.expired) > 1
+    assert set(leader.expired) == {("s", 1)}
 
 
 def test_leases_stop_while_many_clients_move_to_other_nodes() -> None:
-    world = World()
+    leader = Leader()
     for number in range(30 * MOVED_MIN + 1):
-        world.attach(f"s-{number}", "b", 10_000)
-    world.absences.begin(0)
+        leader.attach(f"s-{number}", "b", 10_000)
+    leader.lost_nodes.begin(0)
 
     for second in range(30):
-        world.look(second, second + 0.9)
-        del world.sessions["b"][-MOVED_MIN:]
-    world.look(30, 41)
-    assert world.expired == []
-    world.look(41, 43)
-    assert world.expired == [("s-0", 1)]
+        leader.run(second, second + 0.9)
+        del leader.sessions["b"][-MOVED_MIN:]
+    leader.run(30, 41)
+    assert leader.expired == []
+    leader.run(41, 43)
+    assert leader.expired == [("s-0", 1)]
 
 
-def test_sessions_that_leave_in_small_groups_cannot_stop_the_leases_for_long() -> None:
-    world = World()
+def test_slowly_moving_sessions_cannot_stop_leases_for_long() -> None:
+    leader = Leader()
     for number in range(70 * MOVED_MIN):
-        world.attach(f"s-{number}", "b", 600_000 if number else 10_000)
-    world.absences.begin(0)
+        leader.attach(f"s-{number}", "b", 600_000 if number else 10_000)
+    leader.lost_nodes.begin(0)
 
     for second in range(0, 134, 2):
-        world.look(second, second + 1.9)
-        del world.sessions["b"][-MOVED_MIN:]
+        leader.run(second, second + 1.9)
+        del leader.sessions["b"][-MOVED_MIN:]
 
-    assert set(world.expired) == {("s-0", 1)}
+    assert set(leader.expired) == {("s-0", 1)}
 
 
 def test_expired_sessions_do_not_count_as_moved() -> None:
-    world = World()
-    world.attach("long", "b", 3_000)
+    leader = Leader()
+    leader.attach("long", "b", 3_000)
     for number in range(2 * MOVED_MIN):
-        world.attach(f"s-{number}", "b", 1_000)
-    world.absences.begin(0)
+        leader.attach(f"s-{number}", "b", 1_000)
+    leader.lost_nodes.begin(0)
 
-    world.look(0, 1)
-    del world.sessions["b"][1:]
-    world.look(1.25, 3)
+    leader.run(0, 1)
+    del leader.sessions["b"][1:]
+    leader.run(1.25, 3)
 
-    assert ("long", 1) in world.expired
+    assert ("long", 1) in leader.expired

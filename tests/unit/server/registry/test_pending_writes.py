@@ -1,12 +1,17 @@
+"""Tests for the timeouts of pending writes."""
+
 import asyncio
 
 import pytest
 
+from tests.support.virtual_time import on_virtual_time
 from waypost._server.registry.writes import pending
 from waypost.errors import TimedOut
 
+pytestmark = on_virtual_time
 
-async def test_each_unanswered_write_times_out_at_its_own_deadline(
+
+async def test_each_write_times_out_at_its_own_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     writes = pending.AwaitedWrites()
@@ -15,14 +20,14 @@ async def test_each_unanswered_write_times_out_at_its_own_deadline(
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
     late_id, late = writes.expect()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
-    _, patient = writes.expect()
+    _, not_due = writes.expect()
     writes.completed(request_id, 7, [1])
 
     with pytest.raises(TimedOut, match="may still be"):
         await late
     writes.completed(late_id, 8, [1])
     assert (await completed).revision == 7
-    assert not patient.done()
+    assert not not_due.done()
 
 
 async def test_extension_postpones_the_timeout(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.unit.server.registry.test_write_forwarding import RecordingOwner
+from tests.unit.server.registry.recorders import RecordingOwner
 from waypost._protocol.commands import Attach, Command, LogBatch, PutIdentity, Register, Secure
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.catalog.apply import apply_entry

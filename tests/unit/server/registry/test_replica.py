@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.registry.test_write_forwarding import RecordingOwner
+from tests.unit.server.registry.recorders import RecordingOwner
 from waypost._protocol.commands import (
     Command,
     Deregister,
@@ -28,7 +28,7 @@ def register(n: int) -> list[Command]:
     return [Register(Instance("orders", f"o-{n}", "10.0.0.1", 8000 + n))]
 
 
-def test_batched_writes_share_one_entry_and_get_separate_responses() -> None:
+def test_batched_writes_share_an_entry_but_not_their_responses() -> None:
     replica, first, second = Replica(Catalog()), RecordingOwner(), RecordingOwner()
     replica.offer(encode_part(register(1)), register(1), first, 11)
     replica.offer(encode_part(register(2) * 2), register(2) * 2, second, 22)
@@ -43,7 +43,8 @@ def test_batched_writes_share_one_entry_and_get_separate_responses() -> None:
     assert replica.waiting_bytes == 0
 
 
-def test_revision_returned_by_a_transaction_is_not_reused_by_a_later_write() -> None:
+def test_transaction_is_the_last_write_of_its_entry() -> None:
+    """Otherwise a later write would reuse the revision that the transaction returned."""
     replica, owner = Replica(Catalog()), RecordingOwner()
 
     def offer(request_id: int, command: Command) -> None:
@@ -71,7 +72,7 @@ def test_revision_returned_by_a_transaction_is_not_reused_by_a_later_write() -> 
     assert pair.value == b"yours"
 
 
-def test_a_node_that_did_not_propose_an_entry_applies_the_same_from_its_bytes() -> None:
+def test_follower_applies_the_same_entry_from_its_bytes() -> None:
     leader, follower = Replica(Catalog()), Replica(Catalog())
     leader.offer(encode_part(register(1)), register(1), RecordingOwner(), 1)
     batch_id, payload = leader.seal(1_000)
@@ -82,7 +83,7 @@ def test_a_node_that_did_not_propose_an_entry_applies_the_same_from_its_bytes() 
     assert follower.catalog.service("orders") == leader.catalog.service("orders")
 
 
-def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_first() -> None:
+def test_repeated_write_gets_the_original_response() -> None:
     leader, follower = Replica(Catalog()), Replica(Catalog())
     first, second = RecordingOwner(), RecordingOwner()
     for index, owner in ((5, first), (6, second)):
@@ -97,9 +98,9 @@ def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_
     assert digest(follower.catalog) == digest(leader.catalog)
 
 
-def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
+def test_refused_command_does_not_stop_the_others() -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
-    commands: list[Command] = [Deregister("orders", "nobody"), *register(1)]
+    commands: list[Command] = [Deregister("orders", "unknown"), *register(1)]
     replica.offer(encode_part(commands), commands, owner, 1)
 
     batch_id, payload = replica.seal(0)
@@ -112,7 +113,7 @@ def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("no leader"), TimedOut("lost")])
-def test_those_who_wait_for_a_batch_that_failed_hear_why(error: WaypostError) -> None:
+def test_failed_batch_reports_its_error_to_each_write(error: WaypostError) -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
     replica.offer(encode_part(register(1)), register(1), owner, 5)
     batch_id, _ = replica.seal(0)
@@ -136,12 +137,14 @@ def test_oversized_batch_is_split_into_several_entries() -> None:
         replica.refused(batch_id, Unavailable("no"))
 
     assert sizes == [[900_000, 0], [300_000, 0], [0, BATCH_BYTES_MAX + 1], [300_000, 0]]
-    assert [request_id for request_id, _ in owner.errors] == list(range(6)), "in their order"
+    assert [request_id for request_id, _ in owner.errors] == list(range(6)), (
+        "errors must arrive in the order of the writes"
+    )
     assert replica.waiting_bytes == 0
 
 
 @given(st.lists(st.sampled_from(["offer", "seal", "commit", "refuse"]), max_size=60))
-def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
+def test_every_write_gets_exactly_one_response(
     steps: list[str],
 ) -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()

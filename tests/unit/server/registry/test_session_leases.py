@@ -32,7 +32,9 @@ class Connection:
         self.notifications.append("expired")
 
 
-class World:
+class LeaseHarness:
+    """The sessions of one node, with a fake connection and a list of the proposed commands."""
+
     def __init__(self) -> None:
         self.proposed: list[Command] = []
         self.sessions = OwnedSessions("here", self.proposed.append, EvictionPause(Catalog, int))
@@ -49,139 +51,139 @@ class World:
         )
 
 
-def test_a_session_that_is_heard_within_its_lease_is_never_expired() -> None:
-    world = World()
-    world.attach()
+def test_active_session_never_expires() -> None:
+    harness = LeaseHarness()
+    harness.attach()
 
     for second in range(0, 100, 8):
-        world.connection.last_contact_ns = second * S
-        world.sessions.tick((second + 7) * S)
+        harness.connection.last_contact_ns = second * S
+        harness.sessions.tick((second + 7) * S)
 
-    assert world.proposed == []
-
-
-def test_a_silent_session_is_pinged_twice_and_then_expired_when_its_lease_is_over() -> None:
-    world = World()
-    world.attach(ttl_s=9)
-
-    world.sessions.tick(int(8.9 * S))
-    assert world.connection.pings >= 1
-    assert world.proposed == []
-
-    world.sessions.tick(9 * S)
-    assert world.proposed == [Expire("s", 1, "lease expired: no heartbeat for 9.0 s")]
+    assert harness.proposed == []
 
 
-def test_a_lease_that_has_no_even_thirds_is_over_no_later_for_it() -> None:
-    world = World()
-    world.attach(ttl_s=1)
+def test_silent_session_is_pinged_and_then_expires() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=9)
+
+    harness.sessions.tick(int(8.9 * S))
+    assert harness.connection.pings >= 1
+    assert harness.proposed == []
+
+    harness.sessions.tick(9 * S)
+    assert harness.proposed == [Expire("s", 1, "lease expired: no heartbeat for 9.0 s")]
+
+
+def test_rounding_of_ping_times_does_not_delay_expiry() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=1)
 
     for due in (333_333_333, 666_666_666, 999_999_999):
-        world.sessions.tick(due)
-    assert world.proposed == []
+        harness.sessions.tick(due)
+    assert harness.proposed == []
 
-    world.sessions.tick(S)
-    assert len(world.proposed) == 1
+    harness.sessions.tick(S)
+    assert len(harness.proposed) == 1
 
 
-def test_pings_come_at_each_third_of_the_lease() -> None:
-    world = World()
-    world.attach(ttl_s=9)
+def test_pings_are_sent_at_each_third_of_the_lease() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=9)
 
     pings = []
     for tenth in range(90):
-        world.sessions.tick(tenth * S // 10)
-        pings.append(world.connection.pings)
+        harness.sessions.tick(tenth * S // 10)
+        pings.append(harness.connection.pings)
 
     assert [pings[29], pings[30], pings[59], pings[60], pings[89]] == [0, 1, 1, 2, 2]
 
 
-def test_a_broken_connection_makes_it_suspect_at_once_and_expired_after_its_grace() -> None:
-    world = World()
-    world.attach(grace_s=2)
+def test_disconnected_session_is_suspect_until_its_grace_ends() -> None:
+    harness = LeaseHarness()
+    harness.attach(grace_s=2)
 
-    world.sessions.disconnected(world.connection, "s", 5 * S)
-    assert world.proposed == [Suspect("s", 1)]
+    harness.sessions.disconnected(harness.connection, "s", 5 * S)
+    assert harness.proposed == [Suspect("s", 1)]
 
-    world.sessions.tick(int(6.9 * S))
-    assert len(world.proposed) == 1
-    world.sessions.tick(7 * S)
-    assert world.proposed[1:] == [Expire("s", 1, "connection lost")]
-
-
-def test_without_a_grace_a_broken_connection_ends_it_at_once() -> None:
-    world = World()
-    world.attach(grace_s=0)
-
-    world.sessions.disconnected(world.connection, "s", S)
-
-    assert world.proposed == [Expire("s", 1, "connection lost")]
+    harness.sessions.tick(int(6.9 * S))
+    assert len(harness.proposed) == 1
+    harness.sessions.tick(7 * S)
+    assert harness.proposed[1:] == [Expire("s", 1, "connection lost")]
 
 
-def test_it_is_expired_once_however_often_the_clock_ticks() -> None:
-    world = World()
-    world.attach(ttl_s=1)
+def test_disconnect_without_grace_expires_immediately() -> None:
+    harness = LeaseHarness()
+    harness.attach(grace_s=0)
+
+    harness.sessions.disconnected(harness.connection, "s", S)
+
+    assert harness.proposed == [Expire("s", 1, "connection lost")]
+
+
+def test_expiry_is_proposed_only_once() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=1)
 
     for second in range(2, 20):
-        world.sessions.tick(second * S)
+        harness.sessions.tick(second * S)
 
-    assert len(world.proposed) == 1
-
-
-def test_a_connection_that_breaks_after_the_session_moved_on_changes_nothing() -> None:
-    world = World()
-    world.attach()
-    old, world.connection = world.connection, Connection()
-    world.attach(attachment=2)
-
-    world.sessions.disconnected(old, "s", S)
-    world.connection.last_contact_ns = 8 * S
-    world.sessions.tick(9 * S)
-
-    assert world.proposed == []
+    assert len(harness.proposed) == 1
 
 
-def test_a_stall_of_the_node_is_held_against_nobody() -> None:
-    world = World()
-    world.attach(ttl_s=9)
-    world.connection.last_contact_ns = 5 * S
+def test_disconnect_of_a_previous_connection_is_ignored() -> None:
+    harness = LeaseHarness()
+    harness.attach()
+    old, harness.connection = harness.connection, Connection()
+    harness.attach(attachment=2)
 
-    world.sessions.stalled(20 * S, 25 * S)
-    world.sessions.tick(25 * S)
-    assert world.proposed == []
+    harness.sessions.disconnected(old, "s", S)
+    harness.connection.last_contact_ns = 8 * S
+    harness.sessions.tick(9 * S)
 
-    world.sessions.tick(int(33.9 * S))
-    assert world.proposed == []
-    world.sessions.tick(34 * S)
-    assert len(world.proposed) == 1
+    assert harness.proposed == []
 
 
-def test_a_stall_extends_a_grace_too() -> None:
-    world = World()
-    world.attach(grace_s=2)
-    world.sessions.disconnected(world.connection, "s", S)
+def test_node_stall_extends_the_lease() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=9)
+    harness.connection.last_contact_ns = 5 * S
 
-    world.sessions.stalled(10 * S, 11 * S)
-    world.sessions.tick(12 * S)
-    assert world.proposed == [Suspect("s", 1)]
+    harness.sessions.stalled(20 * S, 25 * S)
+    harness.sessions.tick(25 * S)
+    assert harness.proposed == []
 
-    world.sessions.tick(13 * S)
-    assert len(world.proposed) == 2
+    harness.sessions.tick(int(33.9 * S))
+    assert harness.proposed == []
+    harness.sessions.tick(34 * S)
+    assert len(harness.proposed) == 1
 
 
-def test_after_an_outage_each_has_its_whole_lease_also_who_had_no_connection_left() -> None:
-    world = World()
-    world.attach(ttl_s=9, grace_s=2)
-    world.sessions.disconnected(world.connection, "s", S)
-    world.proposed.clear()
+def test_node_stall_extends_the_grace_period() -> None:
+    harness = LeaseHarness()
+    harness.attach(grace_s=2)
+    harness.sessions.disconnected(harness.connection, "s", S)
+
+    harness.sessions.stalled(10 * S, 11 * S)
+    harness.sessions.tick(12 * S)
+    assert harness.proposed == [Suspect("s", 1)]
+
+    harness.sessions.tick(13 * S)
+    assert len(harness.proposed) == 2
+
+
+def test_disconnected_session_gets_a_whole_lease_after_an_outage() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=9, grace_s=2)
+    harness.sessions.disconnected(harness.connection, "s", S)
+    harness.proposed.clear()
     session = Session("s", "here", Attachment(1), 9_000, 2_000, [], HELD_ROOM_MIN)
 
-    world.sessions.renew_all({"s": session}.get, 100 * S)
-    world.sessions.tick(int(108.9 * S))
-    assert world.proposed == []
+    harness.sessions.renew_all({"s": session}.get, 100 * S)
+    harness.sessions.tick(int(108.9 * S))
+    assert harness.proposed == []
 
-    world.sessions.tick(109 * S)
-    assert [type(command) for command in world.proposed] == [Expire]
+    harness.sessions.tick(109 * S)
+    assert [type(command) for command in harness.proposed] == [Expire]
 
 
 @pytest.mark.parametrize(("is_cut_off", "left_s"), [(True, 9), (False, 2)])
@@ -208,71 +210,71 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     assert held.is_expiring
 
 
-def test_an_expiry_that_was_not_committed_is_proposed_again() -> None:
-    world = World()
-    world.attach(ttl_s=1)
-    world.sessions.tick(S)
+def test_uncommitted_expiry_is_proposed_again() -> None:
+    harness = LeaseHarness()
+    harness.attach(ttl_s=1)
+    harness.sessions.tick(S)
 
-    world.sessions.check_again("s", S)
-    world.sessions.tick(3 * S)
+    harness.sessions.check_again("s", S)
+    harness.sessions.tick(3 * S)
 
-    assert len(world.proposed) == 2
+    assert len(harness.proposed) == 2
 
 
-def test_a_session_without_a_connection_lives_by_its_renewals() -> None:
-    world = World()
-    held = world.sessions.attached(
+def test_renewals_keep_a_session_without_a_connection_alive() -> None:
+    harness = LeaseHarness()
+    held = harness.sessions.attached(
         "lease", 1, ttl_ms=3000, grace_ms=3000, connection=None, now_ns=0
     )
 
-    world.sessions.renewed(held, 2 * S)
-    world.sessions.tick(4 * S)
-    assert world.proposed == []
+    harness.sessions.renewed(held, 2 * S)
+    harness.sessions.tick(4 * S)
+    assert harness.proposed == []
 
-    world.sessions.tick(5 * S)
-    assert [type(c) for c in world.proposed] == [Expire]
+    harness.sessions.tick(5 * S)
+    assert [type(c) for c in harness.proposed] == [Expire]
 
 
-def test_the_connection_that_a_session_has_left_is_told() -> None:
-    world = World()
-    world.attach()
-    old, world.connection = world.connection, Connection()
+def test_previous_connection_is_notified_of_a_move() -> None:
+    harness = LeaseHarness()
+    harness.attach()
+    old, harness.connection = harness.connection, Connection()
 
-    world.attach(attachment=2)
+    harness.attach(attachment=2)
 
     assert old.notifications == ["moved"]
-    assert world.connection.notifications == []
+    assert harness.connection.notifications == []
 
 
-def test_attaching_anew_on_the_same_connection_does_not_take_the_session_from_it() -> None:
-    world = World()
-    world.attach()
+def test_reattach_on_the_same_connection_sends_no_notice() -> None:
+    harness = LeaseHarness()
+    harness.attach()
 
-    world.attach(attachment=2)
+    harness.attach(attachment=2)
 
-    assert world.connection.notifications == []
-
-
-def test_a_connection_whose_session_expired_is_told_and_only_of_its_own_attachment() -> None:
-    world = World()
-    world.attach(attachment=2)
-
-    world.sessions.expired("s", 1)
-    assert world.connection.notifications == []
-    assert world.sessions.find("s") is not None
-
-    world.sessions.expired("s", 2)
-    assert world.connection.notifications == ["expired"]
-    assert world.sessions.find("s") is None
+    assert harness.connection.notifications == []
 
 
-def test_attaching_again_and_again_leaves_nothing_behind() -> None:
-    world = World()
+def test_connection_is_notified_only_of_its_own_expiry() -> None:
+    harness = LeaseHarness()
+    harness.attach(attachment=2)
+
+    harness.sessions.expired("s", 1)
+    assert harness.connection.notifications == []
+    assert harness.sessions.find("s") is not None
+
+    harness.sessions.expired("s", 2)
+    assert harness.connection.notifications == ["expired"]
+    assert harness.sessions.find("s") is None
+
+
+def test_repeated_attaches_use_bounded_memory() -> None:
+    harness = LeaseHarness()
 
     for attachment in range(10_000):
-        world.attach(ttl_s=86_400, attachment=attachment)
+        harness.attach(ttl_s=86_400, attachment=attachment)
 
-    assert len(world.sessions._heap) < 2_000
-    world.connection.last_contact_ns = 0
-    world.sessions.tick(86_400 * S)
-    assert [type(c) for c in world.proposed] == [Expire]
+    assert len(harness.sessions._heap) < 2_000
+    harness.connection.last_contact_ns = 0
+    harness.sessions.tick(86_400 * S)
+    assert [type(c) for c in harness.proposed] == [Expire]

@@ -1,28 +1,17 @@
-from waypost._protocol.commands import Command, Deregister, Origin, Outcome, encode_part
+"""Tests for the writes that a follower forwards to the leader."""
+
+from tests.unit.server.registry.recorders import RecordingOwner
+from waypost._protocol.commands import Command, Deregister, Origin, encode_part
 from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS, Forwarding
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, Forward, Forwarded, ForwardFailed
-from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
+from waypost.errors import Overloaded, TimedOut, Unavailable
 
 PART: list[Command] = [Deregister("orders", "o-1")]
 
 
-class RecordingOwner:
-    """An owner that remembers the outcomes of its writes."""
-
-    def __init__(self) -> None:
-        self.responses: list[tuple[int, int, list[Outcome]]] = []
-        self.errors: list[tuple[int, WaypostError]] = []
-
-    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.responses.append((request_id, revision, outcomes))
-
-    def failed(self, request_id: int, error: WaypostError) -> None:
-        self.errors.append((request_id, error))
-
-
-class World:
-    """A follower whose messages to leaders are kept."""
+class Follower:
+    """A follower that records its messages to the leader."""
 
     def __init__(self, now: int = 0) -> None:
         self.now = now
@@ -38,7 +27,7 @@ class World:
         return self.is_up
 
     def wait(self, until: int, leader: int = 0) -> None:
-        """Let time pass, in ticks."""
+        """Advance the clock in ticks of 50 ms."""
         while self.now < until:
             self.now = min(until, self.now + 50_000_000)
             self.forwarding.tick(self.now, leader)
@@ -48,157 +37,157 @@ class World:
         self.forwarding.offer(encode_part(PART), PART, self.owner, request_id, origin)
 
 
-def test_queued_writes_are_forwarded_together_and_complete_when_applied_locally() -> None:
-    world = World()
-    world.offer(1)
-    world.offer(2, seq=9)
+def test_forwarded_writes_complete_when_applied_locally() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.offer(2, seq=9)
 
-    world.forwarding.flush(5)
-    ((nid, forward),) = world.sent
+    follower.forwarding.flush(5)
+    ((nid, forward),) = follower.sent
     assert nid == 5
     assert forward.parts == [encode_part(PART)] * 2
     assert forward.origins == [None, Origin("c", 9)]
-    world.forwarding.forwarded(Forwarded(forward.request_id, 30, [[0], [1]], [30, 12]), 29)
-    assert world.owner.responses == []
-    world.forwarding.applied(30)
+    follower.forwarding.forwarded(Forwarded(forward.request_id, 30, [[0], [1]], [30, 12]), 29)
+    assert follower.owner.responses == []
+    follower.forwarding.applied(30)
 
-    assert world.owner.responses == [(1, 30, [0]), (2, 12, [1])]
-    assert world.forwarding.waiting_commands == world.forwarding.waiting_bytes == 0
+    assert follower.owner.responses == [(1, 30, [0]), (2, 12, [1])]
+    assert follower.forwarding.waiting_commands == follower.forwarding.waiting_bytes == 0
 
 
-def test_when_the_leader_is_lost_only_what_has_an_origin_is_said_again() -> None:
-    world = World()
-    world.offer(1)
-    world.offer(2, seq=9)
-    world.forwarding.flush(5)
+def test_only_writes_with_an_origin_are_resent_to_a_new_leader() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.offer(2, seq=9)
+    follower.forwarding.flush(5)
 
-    world.forwarding.leader_lost(but=6)
-    world.forwarding.flush(6)
+    follower.forwarding.leader_lost(but=6)
+    follower.forwarding.flush(6)
 
-    ((request_id, error),) = world.owner.errors
+    ((request_id, error),) = follower.owner.errors
     assert request_id == 1
     assert isinstance(error, TimedOut)
-    nid, again = world.sent[-1]
+    nid, again = follower.sent[-1]
     assert nid == 6
     assert again.origins == [Origin("c", 9)]
-    world.forwarding.forwarded(Forwarded(again.request_id, 31, [[0]]), 31)
-    assert world.owner.responses == [(2, 31, [0])]
+    follower.forwarding.forwarded(Forwarded(again.request_id, 31, [[0]]), 31)
+    assert follower.owner.responses == [(2, 31, [0])]
 
 
-def test_a_late_answer_of_the_lost_leader_answers_nobody_twice() -> None:
-    world = World()
-    world.offer(2, seq=9)
-    world.forwarding.flush(5)
-    first = world.sent[0][1]
-    world.forwarding.leader_lost(but=6)
-    world.forwarding.flush(6)
-    second = world.sent[1][1]
+def test_late_response_of_the_old_leader_is_ignored() -> None:
+    follower = Follower()
+    follower.offer(2, seq=9)
+    follower.forwarding.flush(5)
+    first = follower.sent[0][1]
+    follower.forwarding.leader_lost(but=6)
+    follower.forwarding.flush(6)
+    second = follower.sent[1][1]
 
-    world.forwarding.forwarded(Forwarded(second.request_id, 31, [[0]]), 31)
-    world.forwarding.forwarded(Forwarded(first.request_id, 30, [[0]]), 31)
+    follower.forwarding.forwarded(Forwarded(second.request_id, 31, [[0]]), 31)
+    follower.forwarding.forwarded(Forwarded(first.request_id, 30, [[0]]), 31)
 
-    assert world.owner.responses == [(2, 31, [0])]
+    assert follower.owner.responses == [(2, 31, [0])]
 
 
-def test_without_a_leader_a_write_is_held_and_then_certainly_not_made() -> None:
-    world = World()
-    world.offer(1)
+def test_write_without_a_leader_is_held_and_then_refused() -> None:
+    follower = Follower()
+    follower.offer(1)
 
-    world.wait(HOLD_NS)
-    assert world.owner.errors == []
-    world.wait(HOLD_NS + 1)
+    follower.wait(HOLD_NS)
+    assert follower.owner.errors == []
+    follower.wait(HOLD_NS + 1)
 
-    ((_, error),) = world.owner.errors
+    ((_, error),) = follower.owner.errors
     assert type(error) is Unavailable
     assert "was not applied" in error.message
-    assert world.sent == []
+    assert follower.sent == []
 
 
 def test_forwarded_write_times_out_if_no_new_leader_appears() -> None:
-    world = World()
-    world.offer(1, seq=8)
-    world.forwarding.flush(5)
-    world.forwarding.leader_lost()
-    world.offer(2, seq=9)
+    follower = Follower()
+    follower.offer(1, seq=8)
+    follower.forwarding.flush(5)
+    follower.forwarding.leader_lost()
+    follower.offer(2, seq=9)
 
-    world.wait(HOLD_NS + 1)
+    follower.wait(HOLD_NS + 1)
 
-    (unsent, never), (sent, doubt) = sorted(world.owner.errors, reverse=True)
+    (unsent, never), (sent, doubt) = sorted(follower.owner.errors, reverse=True)
     assert (unsent, type(never)) == (2, Unavailable)
     assert (sent, type(doubt)) == (1, TimedOut)
 
 
-def test_the_time_that_this_node_stood_still_counts_against_nobody() -> None:
-    world = World()
-    world.offer(1)
-    world.forwarding.flush(5)
-    world.offer(2)
-    world.forwarding.tick(world.now, 0)
+def test_follower_stall_does_not_count_toward_timeouts() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.forwarding.flush(5)
+    follower.offer(2)
+    follower.forwarding.tick(follower.now, 0)
 
-    world.now += 10 * HOLD_NS
-    world.forwarding.tick(world.now, 0)
+    follower.now += 10 * HOLD_NS
+    follower.forwarding.tick(follower.now, 0)
 
-    assert world.owner.errors == []
-
-
-def test_a_link_that_takes_nothing_is_tried_again() -> None:
-    world = World()
-    world.offer(1)
-    world.is_up = False
-    world.forwarding.flush(5)
-    assert world.sent == []
-
-    world.is_up = True
-    world.forwarding.tick(1, 5)
-
-    assert len(world.sent) == 1
+    assert follower.owner.errors == []
 
 
-def test_an_answer_that_does_not_come_is_in_doubt() -> None:
-    world = World()
-    world.offer(1)
-    world.forwarding.flush(5)
+def test_failed_send_is_retried() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.is_up = False
+    follower.forwarding.flush(5)
+    assert follower.sent == []
 
-    world.wait(RESPONSE_TIMEOUT_NS + 1, 5)
+    follower.is_up = True
+    follower.forwarding.tick(1, 5)
 
-    ((_, error),) = world.owner.errors
+    assert len(follower.sent) == 1
+
+
+def test_write_without_a_response_times_out() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.forwarding.flush(5)
+
+    follower.wait(RESPONSE_TIMEOUT_NS + 1, 5)
+
+    ((_, error),) = follower.owner.errors
     assert isinstance(error, TimedOut)
 
 
-def test_write_fails_if_the_leader_is_overloaded_and_is_retried_if_unavailable() -> None:
-    world = World()
-    world.offer(1)
-    world.forwarding.flush(5)
-    world.offer(2)
-    world.forwarding.flush(5)
-    shed, refused = (forward.request_id for _, forward in world.sent)
+def test_overloaded_fails_a_write_and_unavailable_retries_it() -> None:
+    follower = Follower()
+    follower.offer(1)
+    follower.forwarding.flush(5)
+    follower.offer(2)
+    follower.forwarding.flush(5)
+    shed, refused = (forward.request_id for _, forward in follower.sent)
 
-    world.forwarding.forward_failed(ForwardFailed(shed, "overloaded", "too much"))
-    world.forwarding.forward_failed(ForwardFailed(refused, "unavailable", "not the leader"))
-    world.forwarding.flush(6)
+    follower.forwarding.forward_failed(ForwardFailed(shed, "overloaded", "too much"))
+    follower.forwarding.forward_failed(ForwardFailed(refused, "unavailable", "not the leader"))
+    follower.forwarding.flush(6)
 
-    assert [(request_id, type(error)) for request_id, error in world.owner.errors] == [
+    assert [(request_id, type(error)) for request_id, error in follower.owner.errors] == [
         (1, Overloaded)
     ]
-    assert world.sent[-1][0] == 6
+    assert follower.sent[-1][0] == 6
 
 
-def test_a_large_backlog_leaves_in_several_messages_and_a_bounded_number_at_once() -> None:
-    world = World()
+def test_backlog_is_sent_in_a_bounded_number_of_messages() -> None:
+    follower = Follower()
     for request_id in range(60_000):
-        world.offer(request_id)
+        follower.offer(request_id)
 
-    world.forwarding.flush(5)
+    follower.forwarding.flush(5)
 
-    assert len(world.sent) == 16
-    assert world.forwarding.has_open
+    assert len(follower.sent) == 16
+    assert follower.forwarding.has_open
 
 
-def test_an_answer_to_an_earlier_process_of_this_node_answers_nothing_of_this_one() -> None:
-    before, now = World(), World(now=1_000_000)
-    for world in (before, now):
-        world.offer(1)
-        world.forwarding.flush(5)
+def test_response_for_an_earlier_process_is_ignored() -> None:
+    before, now = Follower(), Follower(now=1_000_000)
+    for follower in (before, now):
+        follower.offer(1)
+        follower.forwarding.flush(5)
     ((_, forward),) = before.sent
 
     now.forwarding.forwarded(Forwarded(forward.request_id, 3, [[3]]), 3)

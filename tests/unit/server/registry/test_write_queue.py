@@ -28,7 +28,7 @@ from waypost.errors import Unavailable, WaypostError
 
 
 class RefusingLog:
-    """A leader during a handover refuses every write; this is also the timers and an owner."""
+    """A leader that refuses every write, as in a handover. It also fakes the timers and owner."""
 
     is_busy = False
     can_append = True
@@ -45,7 +45,7 @@ class RefusingLog:
 
     def append(self, payload: bytes, request_id: int) -> None:
         self.refused += 1
-        self.writes.refused(request_id, Unavailable("it hands over"), is_certain=True)
+        self.writes.refused(request_id, Unavailable("handover in progress"), is_certain=True)
         self.writes.settled()
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:
@@ -58,16 +58,16 @@ class RefusingLog:
     def time(self) -> float:
         return 0.0
 
-    def call_soon(self, what: Callable[[], None], /) -> None:
-        self.soon.append(what)
+    def call_soon(self, callback: Callable[[], None], /) -> None:
+        self.soon.append(callback)
 
-    def call_later(self, delay_s: float, what: Callable[[], None], /) -> "RefusingLog":
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "RefusingLog":
         assert delay_s == RETRY_S
-        self.later.append(what)
+        self.later.append(callback)
         return self
 
     def cancel(self) -> None:
-        raise AssertionError("nobody changes his mind")
+        raise AssertionError("No timer should be canceled.")
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         raise AssertionError(request_id)
@@ -83,7 +83,7 @@ class RefusingLog:
 def test_repeated_rejections_do_not_multiply_retries() -> None:
     log = RefusingLog()
     log.writes.changed(log)
-    for seq in range(1, 5):  # nothing follows a transaction in its entry, so these are four
+    for seq in range(1, 5):  # A transaction ends its entry, so this makes four entries.
         commands = [Transact([DropKey("a")])]
         log.writes.offer(encode_part(commands), log, seq, Origin("c", seq))
     log.run()
@@ -108,7 +108,7 @@ class LeadingLog(RefusingLog):
         self.appended.append((payload, request_id))
 
 
-def test_the_leader_answers_a_follower_once_when_every_part_is_committed() -> None:
+def test_leader_responds_once_when_all_parts_are_committed() -> None:
     log = LeadingLog()
     log.writes.changed(log)
     parts = [encode_part([PutKey("a", b"")]), encode_part([Deregister("orders", "o-1")])]
@@ -128,7 +128,7 @@ def test_the_leader_answers_a_follower_once_when_every_part_is_committed() -> No
     assert isinstance(removed, Refused)
 
 
-def test_a_node_that_does_not_lead_takes_nothing_from_a_follower() -> None:
+def test_non_leader_refuses_forwarded_writes() -> None:
     log = LeadingLog()
     log.can_append = False
     log.writes.changed(log)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.system.etcd.world import until
+from tests.support.waiting import wait_until
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
 from waypost._server.runtime.problems import STARTING_NS, Problems
@@ -58,9 +58,9 @@ async def test_ticker_survives_an_exception_and_reports_it() -> None:
     ticker = Ticker(lambda: work["item"], lambda _: None)
     ticker.start()
 
-    await until(lambda: bool(ticker.problems()))
+    await wait_until(ticker.problems, "the failure is reported")
     work["item"] = None
-    await until(lambda: not ticker.problems())
+    await wait_until(lambda: not ticker.problems(), "the problem is resolved")
     ticker.stop()
 
 

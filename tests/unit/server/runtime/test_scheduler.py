@@ -1,30 +1,15 @@
-"""Queued work shares one budget per iteration, and never holds up work of another priority."""
+"""Queued work shares one budget per iteration, and never delays work of another priority."""
 
 import asyncio
 from functools import partial
-from time import thread_time
 
 import pytest
 
+from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._server.registry.reads import shared
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.runtime.scheduler import TIME_SLICE_S, Priority, Wakeup, scheduler
-
-
-def work(seconds: float) -> None:
-    until_s = thread_time() + seconds
-    while thread_time() < until_s:
-        pass
-
-
-async def most_per_iteration(tasks: "asyncio.Future[list[None]]", done: list[int]) -> int:
-    most = 0
-    while not tasks.done():
-        before = len(done)
-        await asyncio.sleep(0)
-        most = max(most, len(done) - before)
-    return most
 
 
 async def test_long_tasks_share_one_budget() -> None:
@@ -93,13 +78,13 @@ async def test_longest_stall_is_measured_in_cpu_time() -> None:
     slices = scheduler()
     slices.reset_stalls()
     work(0.02)
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.2)  # This idle time must not count.
     await Wakeup(slices).wake()
 
     assert 0.02 <= slices.longest_stall_s < 0.2
 
 
-class Subject:
+class CountingBuilder:
     def __init__(self) -> None:
         self.responses = SharedResponses()
         self.revision = self.builds = 0
@@ -115,34 +100,34 @@ class Subject:
         return revision, 1_000
 
 
-async def test_request_does_not_share_a_build_that_began_before_a_change() -> None:
-    subject = Subject()
-    early = asyncio.gather(*(subject.get() for _ in range(10)))
+async def test_request_does_not_share_an_outdated_build() -> None:
+    builder = CountingBuilder()
+    early = asyncio.gather(*(builder.get() for _ in range(10)))
     await asyncio.sleep(0)
-    subject.revision = 1
-    late = asyncio.gather(*(subject.get() for _ in range(10)))
-    subject.may_finish.set()
+    builder.revision = 1
+    late = asyncio.gather(*(builder.get() for _ in range(10)))
+    builder.may_finish.set()
 
     assert await late == [1] * 10
     await early
-    assert subject.builds == 2
+    assert builder.builds == 2
 
 
 async def test_waiting_request_takes_over_a_canceled_build() -> None:
-    subject = Subject()
-    first, second = (asyncio.create_task(subject.get()) for _ in range(2))
+    builder = CountingBuilder()
+    first, second = (asyncio.create_task(builder.get()) for _ in range(2))
     await asyncio.sleep(0)
     first.cancel()
-    subject.may_finish.set()
+    builder.may_finish.set()
 
     assert await second == 0
 
 
 async def test_shared_responses_are_bounded_in_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared, "BYTES_MAX", 10_000)
-    subject = Subject()
-    subject.may_finish.set()
+    builder = CountingBuilder()
+    builder.may_finish.set()
     for number in range(100):
-        await subject.get(str(number))
+        await builder.get(str(number))
 
-    assert 0 < sum(subject.responses.find(str(n), 0) is not None for n in range(100)) <= 10
+    assert 0 < sum(builder.responses.find(str(n), 0) is not None for n in range(100)) <= 10

@@ -11,7 +11,7 @@ import uvloop
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill
-from tests.unit.server.runtime.test_scheduler import most_per_iteration, work
+from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._protocol import wire
 from waypost._server.api.native import server
 from waypost._server.api.native.connection import NativeConnection

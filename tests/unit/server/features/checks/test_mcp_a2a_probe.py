@@ -20,10 +20,10 @@ def probe(*responses: str) -> tuple[str, list[bytes]]:
     for response in responses:
         requests.append(request_of(check))
         reader = HttpResponseReader(check)
-        found = reader.feed(f"HTTP/1.1 {response}".encode()) or reader.end()
-        check = found.elsewhere
+        result = reader.feed(f"HTTP/1.1 {response}".encode()) or reader.end()
+        check = result.elsewhere
     assert check is None
-    return found.status, requests
+    return result.status, requests
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def probe(*responses: str) -> tuple[str, list[bytes]]:
         (["200\n\n<html>"] * 2, "critical"),
     ],
 )
-def test_only_an_answer_of_the_protocol_passes(responses: list[str], status: str) -> None:
+def test_only_an_mcp_response_passes(responses: list[str], status: str) -> None:
     assert probe(*responses)[0] == status
 
 
@@ -47,14 +47,12 @@ def test_only_an_answer_of_the_protocol_passes(responses: list[str], status: str
     ("code", "status"),
     [(-32001, "passing"), (-32004, "passing"), (-32602, "passing"), (-32603, "critical")],
 )
-def test_an_agent_is_alive_if_it_understands_the_question_for_a_task(
-    code: int, status: str
-) -> None:
+def test_a2a_check_passes_on_protocol_level_errors(code: int, status: str) -> None:
     check = health_checks.Check("a2a", headers={"a2a-version": "1.0"})
     assert judge(check, 200, f'{{"error":{{"code":{code}}}}}', "", "").status == status
 
 
-def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
+def test_older_mcp_server_is_initialized_and_its_session_deleted() -> None:
     handshake = '200\nMcp-Session-Id: s1\n\ndata: {"result":{"protocolVersion":"2025-11-25"}}\n\n'
     status, (_, initialize, delete) = probe("400\n\n", handshake, "200\n\n")
 
@@ -83,14 +81,12 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
         ({"x": Random(1).randbytes(30_000).hex()}, "when compressed, but the limit is 24576"),
     ],
 )
-def test_a_wrong_description_is_refused_with_the_remedy(
-    wrong: dict[str, object], output: str
-) -> None:
+def test_invalid_server_json_is_rejected(wrong: dict[str, object], output: str) -> None:
     with pytest.raises(Invalid, match=output):
         as_meta({"name": "a/b", "description": "", "version": "1"} | wrong, None)
 
 
-def test_a_description_with_all_that_the_schema_allows_is_taken() -> None:
+def test_server_json_with_all_optional_fields_is_accepted() -> None:
     token = {"name": "TOKEN", "isSecret": True, "variables": {"v": {"format": "number"}}}
     arguments = [{"type": "named", "name": "--port"}, {"type": "positional", "valueHint": "dir"}]
     package = PACKAGE | {"environmentVariables": [token], "packageArguments": arguments}

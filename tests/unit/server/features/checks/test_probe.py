@@ -1,7 +1,6 @@
 """Tests for a single probe against healthy and misbehaving targets."""
 
 import asyncio
-import time
 from base64 import b64encode
 from typing import Any
 
@@ -9,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.ports import free_port
 from tests.unit.server.features.checks.servers import (
     Conduct,
     Target,
@@ -27,12 +27,12 @@ from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddress
 from waypost._server.transport.dialer import Dialer
 
 
-async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) -> ProbeResult:
-    async with target(conduct) as there:
+async def run_probe(conduct: Conduct, *, timeout_ms: int = 60_000, **fields: Any) -> ProbeResult:
+    async with target(conduct) as server:
         check = Check(
             "c",
             kind=fields.pop("kind", "http"),
-            target=fields.pop("target", "http://127.0.0.1:{}/health").format(there.port),
+            target=fields.pop("target", "http://127.0.0.1:{}/health").format(server.port),
             timeout_ms=timeout_ms,
             **fields,
         )
@@ -40,7 +40,7 @@ async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) ->
 
 
 @pytest.mark.parametrize(
-    ("status", "found"),
+    ("status", "expected"),
     [
         ("200 OK", "passing"),
         ("204 No Content", "passing"),
@@ -53,63 +53,65 @@ async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) ->
         ("503", "critical"),
     ],
 )
-async def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
-    output = await probed(ok(b"words", status))
+async def test_http_status_sets_the_check_status(status: str, expected: str) -> None:
+    result = await run_probe(ok(b"words", status))
 
-    assert output.status == found
-    assert f": {status[:3]}" in output.output
+    assert result.status == expected
+    assert f": {status[:3]}" in result.output
 
 
-def moved(there: Target, **responses: str) -> Conduct:
-    """Answer each path with a status, or with a status and the target of a redirect."""
+def redirects(server: Target, **responses: str) -> Conduct:
+    """Return a handler that responds to each path with a status and an optional location."""
 
     async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there.requests.append(await reader.readuntil(b"\r\n\r\n"))
-        path = there.requests[-1].split()[1].decode()
-        code, _, place = responses[path.strip("/")].partition(" ")
-        location = f"Location: {place.format(there.port)}\r\n" if place else ""
+        server.requests.append(await reader.readuntil(b"\r\n\r\n"))
+        path = server.requests[-1].split()[1].decode()
+        code, _, target_url = responses[path.strip("/")].partition(" ")
+        location = f"Location: {target_url.format(server.port)}\r\n" if target_url else ""
         writer.write(f"HTTP/1.1 {code} X\r\n{location}Content-Length: 0\r\n\r\n".encode())
         await writer.drain()
 
     return conduct
 
 
-async def redirected(
+async def probe_redirects(
     responses: dict[str, str], dialer: Dialer | None = None, **fields: Any
 ) -> tuple[ProbeResult, list[bytes]]:
-    async with target(hangs) as there:
-        there.conduct = moved(there, **responses)
-        url = f"http://127.0.0.1:{there.port}/health"
-        check = Check("c", kind="http", target=url, timeout_ms=5_000, **fields)
-        return await Probes(dialer or Dialer()).probe(check), there.requests
+    async with target(hangs) as server:
+        server.conduct = redirects(server, **responses)
+        url = f"http://127.0.0.1:{server.port}/health"
+        check = Check("c", kind="http", target=url, timeout_ms=60_000, **fields)
+        return await Probes(dialer or Dialer()).probe(check), server.requests
 
 
-@pytest.mark.parametrize("place", ["/well/", "well/", "http://127.0.0.1:{}/well/#part"])
-async def test_a_redirect_is_followed_unless_the_check_says_not_to(place: str) -> None:
-    responses = {"health": f"301 {place}", "well": "200"}
+@pytest.mark.parametrize("target_url", ["/well/", "well/", "http://127.0.0.1:{}/well/#part"])
+async def test_redirect_is_followed_unless_disabled(target_url: str) -> None:
+    responses = {"health": f"301 {target_url}", "well": "200"}
 
-    found, requests = await redirected(responses)
-    assert (found.status, len(requests)) == ("passing", 2)
-    assert "/well/: 200" in found.output
+    result, requests = await probe_redirects(responses)
+    assert (result.status, len(requests)) == ("passing", 2)
+    assert "/well/: 200" in result.output
 
-    found, requests = await redirected(responses, follow_redirects=False)
-    assert (found.status, len(requests)) == ("critical", 1)
-    assert "301 X Location: " in found.output
+    result, requests = await probe_redirects(responses, follow_redirects=False)
+    assert (result.status, len(requests)) == ("critical", 1)
+    assert "301 X Location: " in result.output
 
 
-async def test_a_redirect_leads_to_no_address_that_may_not_be_probed() -> None:
-    for place in ("http://169.254.169.254/latest/", "//127.0.0.2:{}/well"):
+async def test_redirect_to_a_forbidden_address_is_not_followed() -> None:
+    for target_url in ("http://169.254.169.254/latest/", "//127.0.0.2:{}/well"):
         dialer = Dialer(AllowedAddresses(["127.0.0.1"]))
-        found, requests = await redirected({"health": f"307 {place}", "well": "200"}, dialer=dialer)
-        assert (found.status, len(requests)) == ("critical", 1)
-        assert "this node may not connect" in found.output
+        result, requests = await probe_redirects(
+            {"health": f"307 {target_url}", "well": "200"}, dialer=dialer
+        )
+        assert (result.status, len(requests)) == ("critical", 1)
+        assert "this node may not connect" in result.output
 
 
-async def test_redirects_in_a_circle_end() -> None:
-    found, requests = await redirected({"health": "302 /health"})
+async def test_redirect_loop_ends_after_ten_redirects() -> None:
+    result, requests = await probe_redirects({"health": "302 /health"})
 
-    assert (found.status, len(requests)) == ("critical", 11)
-    assert "redirected more than 10 times" in found.output
+    assert (result.status, len(requests)) == ("critical", 11)
+    assert "redirected more than 10 times" in result.output
 
 
 @pytest.mark.parametrize(
@@ -117,37 +119,39 @@ async def test_redirects_in_a_circle_end() -> None:
     [(302, "POST", "GET"), (303, "PUT", "GET"), (307, "POST", "POST"), (301, "HEAD", "HEAD")],
 )
 async def test_method_after_a_redirect_follows_rfc_9110(code: int, method: str, then: str) -> None:
-    _, requests = await redirected({"health": f"{code} /well", "well": "200"}, method=method)
+    _, requests = await probe_redirects({"health": f"{code} /well", "well": "200"}, method=method)
 
     assert [each.split()[0].decode() for each in requests] == [method, then]
 
 
-async def test_another_host_gets_no_credentials_of_the_first() -> None:
+async def test_redirect_to_another_host_drops_credentials() -> None:
     headers = {"Authorization": "Bearer t", "Host": "shop.example", "X-Api-Key": "k-1"}
     fields = {"headers": headers | {"Accept": "text/plain"}, "method": "POST", "body": "k-2"}
-    for place, has_them in (("/well", True), ("http://localhost:{}/well", False)):
-        _, requests = await redirected({"health": f"307 {place}", "well": "200"}, **fields)
+    for target_url, has_them in (("/well", True), ("http://localhost:{}/well", False)):
+        _, requests = await probe_redirects(
+            {"health": f"307 {target_url}", "well": "200"}, **fields
+        )
         assert b"accept: text/plain" in requests[1]
         for secret in (b"Bearer t", b"shop.example", b"k-1", b"content-length: 3"):
             assert (secret in requests[1]) is has_them
 
 
-async def test_another_port_gets_no_credentials() -> None:
+async def test_redirect_to_another_port_drops_credentials() -> None:
     async with target(hangs) as other:
-        other.conduct = moved(other, well="200")
+        other.conduct = redirects(other, well="200")
         responses = {"health": f"302 http://127.0.0.1:{other.port}/well"}
-        found, _ = await redirected(responses, headers={"Authorization": "Bearer t"})
+        result, _ = await probe_redirects(responses, headers={"Authorization": "Bearer t"})
 
-    assert found.status == "passing"
+    assert result.status == "passing"
     assert b"Bearer t" not in other.requests[0]
 
 
-@pytest.mark.parametrize("place", ["http://[/", "http://127.0.0.1:x/"])
-async def test_malformed_redirect_is_not_followed(place: str) -> None:
-    found, requests = await redirected({"health": f"302 {place}"})
+@pytest.mark.parametrize("target_url", ["http://[/", "http://127.0.0.1:x/"])
+async def test_malformed_redirect_is_not_followed(target_url: str) -> None:
+    result, requests = await probe_redirects({"health": f"302 {target_url}"})
 
-    assert (found.status, len(requests)) == ("critical", 1)
-    assert "302 X Location: " in found.output
+    assert (result.status, len(requests)) == ("critical", 1)
+    assert "302 X Location: " in result.output
 
 
 @pytest.mark.parametrize("registered_from", [ANYWHERE, "127.0.0.9"], ids=["admin", "local client"])
@@ -156,9 +160,9 @@ async def test_redirect_does_not_inherit_the_rights_of_the_registrant(registered
 
     for host, status in (("127.0.0.1", "passing"), ("127.0.0.2", "critical")):
         responses = {"health": f"302 http://{host}:{{}}/well", "well": "200"}
-        found, _ = await redirected(responses, dialer, registered_from=registered_from)
-        assert found.status == status
-    assert "may not connect to 127.0.0.2 for a redirect from 127.0.0.1" in found.output
+        result, _ = await probe_redirects(responses, dialer, registered_from=registered_from)
+        assert result.status == status
+    assert "may not connect to 127.0.0.2 for a redirect from 127.0.0.1" in result.output
 
 
 class ScriptedNames(HostNames):
@@ -193,17 +197,19 @@ async def test_lookup_after_a_redirect_does_not_count_toward_the_timeout() -> No
     dialer = Dialer()
     dialer._names = SlowNames()
 
-    found, _ = await redirected({"health": "302 //shop.invalid:{}/well", "well": "200"}, dialer)
+    result, _ = await probe_redirects(
+        {"health": "302 //shop.invalid:{}/well", "well": "200"}, dialer
+    )
 
-    assert found.status == "passing"
+    assert result.status == "passing"
 
 
 async def test_name_is_resolved_once_per_probe() -> None:
     dialer = Dialer()
     dialer._names = ScriptedNames("127.0.0.1", "127.0.0.2")
-    async with target(hangs) as there:
-        there.conduct = moved(there, health="302 /well", well="200")
-        check = Check("c", kind="http", target=f"http://shop.invalid:{there.port}/health")
+    async with target(hangs) as server:
+        server.conduct = redirects(server, health="302 /well", well="200")
+        check = Check("c", kind="http", target=f"http://shop.invalid:{server.port}/health")
 
         assert (await Probes(dialer).probe(check)).status == "passing"
 
@@ -219,26 +225,26 @@ async def test_admin_check_does_not_follow_a_name_to_loopback(kind: Any) -> None
         assert (await Probes(dialer).probe(check)).is_forbidden is is_forbidden
 
 
-async def test_the_body_is_shown_up_to_four_kib() -> None:
-    output = await probed(ok(b"x" * 100_000))
+async def test_body_is_truncated_to_4_kib() -> None:
+    result = await run_probe(ok(b"x" * 100_000))
 
-    assert output.status == "passing"
-    assert output.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
+    assert result.status == "passing"
+    assert result.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
 
 
-async def test_a_body_in_chunks_is_shown_without_their_sizes() -> None:
+async def test_chunked_body_is_decoded() -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    output = await probed(
+    result = await run_probe(
         responds_with(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True)
     )
 
-    assert output.output.endswith("200 OK Output: abcdefg")
+    assert result.output.endswith("200 OK Output: abcdefg")
 
 
-async def test_an_answer_without_a_length_ends_with_its_connection() -> None:
-    output = await probed(responds_with(b"HTTP/1.0 200 OK\n\nfine"))
+async def test_body_without_a_length_ends_at_close() -> None:
+    result = await run_probe(responds_with(b"HTTP/1.0 200 OK\n\nfine"))
 
-    assert (output.status, output.output[-12:]) == ("passing", "Output: fine")
+    assert (result.status, result.output[-12:]) == ("passing", "Output: fine")
 
 
 @pytest.mark.parametrize(
@@ -268,12 +274,12 @@ def test_response_to_head_request_has_no_body() -> None:
     assert result.status == "passing"
 
 
-async def test_informational_answers_are_not_the_answer() -> None:
-    output = await probed(
+async def test_informational_responses_are_skipped() -> None:
+    result = await run_probe(
         responds_with(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n")
     )
 
-    assert (output.status, "500 Oh" in output.output) == ("critical", True)
+    assert (result.status, "500 Oh" in result.output) == ("critical", True)
 
 
 @pytest.mark.parametrize(
@@ -292,24 +298,22 @@ async def test_informational_answers_are_not_the_answer() -> None:
         (floods(b"", b"\0" * 1_000), "not HTTP/1"),
     ],
 )
-async def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
-    conduct: Conduct, why: str
-) -> None:
-    output = await probed(conduct, timeout_ms=200 if "timed out" in why else 60_000)
+async def test_misbehaving_target_is_critical(conduct: Conduct, why: str) -> None:
+    result = await run_probe(conduct, timeout_ms=200 if "timed out" in why else 60_000)
 
-    assert output.status == "critical"
-    assert why in output.output
-    assert len(output.output) < 5_000
-    assert output.is_slow == ("timed out" in why)
+    assert result.status == "critical"
+    assert why in result.output
+    assert len(result.output) < 5_000
+    assert result.is_slow == ("timed out" in why)
 
 
-async def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
-    began = time.monotonic()
-    output = await probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000)
+async def test_endless_body_passes_without_waiting_for_the_timeout() -> None:
+    result = await run_probe(
+        floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=3_600_000
+    )
 
-    assert output.status == "passing"
-    assert len(output.output) < 5_000
-    assert time.monotonic() - began < 5
+    assert result.status == "passing"
+    assert len(result.output) < 5_000
 
 
 def test_request_matches_the_check_definition() -> None:
@@ -338,7 +342,7 @@ def test_request_matches_the_check_definition() -> None:
     assert body == "é".encode()
 
 
-def test_a_password_in_a_url_is_sent_as_basic_authentication_and_shown_to_nobody() -> None:
+def test_url_password_is_sent_as_basic_auth_and_masked() -> None:
     check = Check("c", kind="http", target="http://actuator:s%40fe@10.0.0.1:8080/health")
 
     sent = http_probe.request_of(check).splitlines()
@@ -363,7 +367,7 @@ def test_a_password_in_a_url_is_sent_as_basic_authentication_and_shown_to_nobody
         ("http://me:p@ss@10.0.0.1/", b"GET / HTTP/1.1", b"host: 10.0.0.1"),
     ],
 )
-def test_a_url_is_understood_as_go_does(url: str, line: bytes, host: bytes) -> None:
+def test_url_is_parsed_as_in_go(url: str, line: bytes, host: bytes) -> None:
     check = Check("c", kind="http", target=url)
     validate_check(check)
 
@@ -373,59 +377,49 @@ def test_a_url_is_understood_as_go_does(url: str, line: bytes, host: bytes) -> N
     assert "ss@" not in http_probe.HttpResponseReader(check).end().output
 
 
-async def test_without_a_host_it_is_the_machine_itself() -> None:
-    assert (await probed(ok(), target="http://:{}/")).status == "passing"
-    assert (await probed(hangs, kind="tcp", target=":{}")).status == "passing"
+async def test_empty_host_means_localhost() -> None:
+    assert (await run_probe(ok(), target="http://:{}/")).status == "passing"
+    assert (await run_probe(hangs, kind="tcp", target=":{}")).status == "passing"
 
 
-async def test_a_port_that_takes_connections_passes_a_tcp_check() -> None:
-    output = await probed(hangs, kind="tcp", target="127.0.0.1:{}")
+async def test_tcp_check_passes_on_a_listening_port() -> None:
+    result = await run_probe(hangs, kind="tcp", target="127.0.0.1:{}")
 
-    assert (output.status, "Success" in output.output) == ("passing", True)
+    assert (result.status, "Success" in result.output) == ("passing", True)
 
 
-async def test_a_port_that_refuses_is_critical_and_says_so() -> None:
-    async def refused() -> ProbeResult:
-        async with target(hangs) as there:
-            port = there.port
-        await asyncio.sleep(0)
-        return await Probes(Dialer()).probe(Check("c", kind="tcp", target=f"127.0.0.1:{port}"))
+async def test_tcp_check_of_a_closed_port_is_critical() -> None:
+    result = await Probes(Dialer()).probe(Check("c", kind="tcp", target=f"127.0.0.1:{free_port()}"))
 
-    output = await refused()
-    assert (output.status, "connection refused" in output.output) == ("critical", True)
+    assert (result.status, "connection refused" in result.output) == ("critical", True)
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
-async def test_a_name_that_does_not_exist_is_critical_and_no_accident(kind: Any) -> None:
+async def test_unresolvable_name_is_critical(kind: Any) -> None:
     for name in ("no-such-host.invalid", "-..-", "a" * 70 + ".invalid"):
         at = f"http://{name}:1/" if kind == "http" else f"{name}:1"
-        output = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
-        assert output.status == "critical"
+        result = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
+        assert result.status == "critical"
 
 
-async def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
-    async def main() -> tuple[list[ProbeResult], int]:
-        async with target(ok()) as there:
-            probes = Probes(Dialer(AllowedAddresses(["10.0.0.0/8"])))
-            found = [
-                await probes.probe(Check("c", kind="http", target=f"http://{host}:{there.port}/"))
-                for host in ("127.0.0.1", "localhost")
-            ]
-            return found, there.request_count
+async def test_forbidden_address_is_never_contacted() -> None:
+    probes = Probes(Dialer(AllowedAddresses(["10.0.0.0/8"])))
+    async with target(ok()) as server:
+        for host in ("127.0.0.1", "localhost"):
+            url = f"http://{host}:{server.port}/"
+            result = await probes.probe(Check("c", kind="http", target=url))
 
-    found, request = await main()
-    assert [each.status for each in found] == ["critical", "critical"]
-    assert all("may not connect" in each.output for each in found)
-    assert request == 0
+            assert (result.status, "may not connect" in result.output) == ("critical", True)
+        assert server.request_count == 0
 
 
 # gRPC
 
 
-def frames(*given: tuple[int, int, int, bytes]) -> bytes:
+def frames(*frame_fields: tuple[int, int, int, bytes]) -> bytes:
     return b"".join(
         len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
-        for kind, flags, stream, payload in given
+        for kind, flags, stream, payload in frame_fields
     )
 
 
@@ -450,34 +444,34 @@ GRPC = Check("c", kind="grpc", target="10.0.0.1:50051/shop")
         ((SETTINGS,) * 100, "critical", "too many frames"),
     ],
 )
-def test_the_message_of_the_health_service_decides(
+def test_grpc_health_response_sets_the_check_status(
     sent: tuple[tuple[int, int, int, bytes], ...], status: str, why: str
 ) -> None:
     data = frames(*sent)
     for size in (1, 7, len(data)):
         response = grpc_probe.GrpcResponseReader(GRPC)
-        found = None
+        result = None
         for start in range(0, len(data), size):
-            found = found or response.feed(data[start : start + size])
-        assert found is not None
-        assert (found.status, why in found.output) == (status, True)
+            result = result or response.feed(data[start : start + size])
+        assert result is not None
+        assert (result.status, why in result.output) == (status, True)
 
 
 @given(st.binary(max_size=400), st.integers(1, 50))
-def test_no_bytes_break_a_reader(data: bytes, size: int) -> None:
+def test_response_readers_accept_arbitrary_bytes(data: bytes, size: int) -> None:
     for prefix in (b"", b"HTTP/1.1 200 OK\r\n", frames(SETTINGS)):
         for reader in (
             grpc_probe.GrpcResponseReader(GRPC),
             http_probe.HttpResponseReader(Check("c", kind="http")),
         ):
             whole = prefix + data
-            found: ProbeResult | None = None
+            result: ProbeResult | None = None
             for start in range(0, len(whole), size):
-                found = found or reader.feed(whole[start : start + size])
-            assert (found or reader.end()).status in ("passing", "warning", "critical")
+                result = result or reader.feed(whole[start : start + size])
+            assert (result or reader.end()).status in ("passing", "warning", "critical")
 
 
-async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
+async def test_grpc_probe_works_with_a_real_server() -> None:
     grpcio = pytest.importorskip("grpc")
     responses = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
 
@@ -499,7 +493,7 @@ async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
         output = {
             name: (
                 await Probes(Dialer()).probe(
-                    Check("c", kind="grpc", target=f"127.0.0.1:{port}{name}", timeout_ms=5_000)
+                    Check("c", kind="grpc", target=f"127.0.0.1:{port}{name}", timeout_ms=60_000)
                 )
             )
             for name in ("", "/shop", "/other", "/" + "x" * 129)

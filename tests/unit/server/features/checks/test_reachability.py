@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost._server.features.checks.reachability import (
     QUEUED_MAX,
     TESTS_PER_S_MAX,
@@ -48,7 +48,9 @@ async def test_oldest_unreported_failure_is_dropped_at_the_limit(
 
     for name in ("old", "new"):
         tests.add(Instance("web", name, "127.0.0.1", 1), str)
-        await until(lambda name=name: f"web/{name} failed" in caplog.text)
+        await wait_until(
+            lambda name=name: f"web/{name} failed" in caplog.text, "the address test has failed"
+        )
     tests.close()
 
     assert tests.take_warnings("web", "old") == ()

@@ -16,7 +16,7 @@ from waypost._server.features.diagnostics.history import changes_of, service_at
 from waypost.errors import Invalid, TooOld
 from waypost.model import Instance
 
-NAMES = st.sampled_from("ab")  # ids, too, so that a service's name stands in the rows of others
+NAMES = st.sampled_from("ab")  # Ids use the same names, so a service's name occurs in other rows.
 COMMANDS = st.builds(Deregister, NAMES, NAMES) | st.builds(
     Register, st.builds(Instance, NAMES, NAMES, st.just("h"), st.integers(1, 3))
 )
@@ -24,9 +24,7 @@ LOGS = st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=8, max_size
 
 
 @given(LOGS, st.sampled_from([6, 2_500]))
-async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(
-    log: list, retained: int
-) -> None:
+async def test_past_state_is_reconstructed_or_reported_too_old(log: list, retained: int) -> None:
     catalog, states = Catalog(History(changes_max=retained)), {}
     for index, commands in enumerate(log, 1):
         apply_entry(catalog, index, LogBatch(index, [commands], [], index))
@@ -44,14 +42,12 @@ async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(
 
 
 @given(LOGS, st.sampled_from(["", "a"]), st.integers(1, 5), st.integers(0, 9))
-async def test_the_pages_have_each_change_since_then_once(
-    log: list, name: str, limit: int, since: int
-) -> None:
-    catalog, made, changes = Catalog(History(changes_max=2_500)), [], []
+async def test_pages_contain_each_change_once(log: list, name: str, limit: int, since: int) -> None:
+    catalog, applied, changes = Catalog(History(changes_max=2_500)), [], []
     for index, commands in enumerate(log, 1):
-        made += apply_entry(catalog, index, LogBatch(index, [commands], [], index)).entry.unpacked(
-            name or None
-        )
+        applied += apply_entry(
+            catalog, index, LogBatch(index, [commands], [], index)
+        ).entry.unpacked(name or None)
     before = len(log) + 1
     while before:
         page = await changes_of(
@@ -62,13 +58,13 @@ async def test_the_pages_have_each_change_since_then_once(
 
     assert changes[::-1] == [
         (each.revision, each.kind, each.record.instance.id)
-        for each in made
+        for each in applied
         if each.revision >= since
     ]
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         ("2h", "24T01:00"),
         ("2:50", "24T02:50"),
@@ -76,12 +72,12 @@ async def test_the_pages_have_each_change_since_then_once(
         ("2026-12-24T10:50+08:00", "24T02:50"),
     ],
 )
-def test_a_moment_is_read_as_at_three_in_the_morning(text: str, meant: str) -> None:
+def test_time_is_parsed_relative_to_now(text: str, expected: str) -> None:
     now = datetime(2026, 12, 24, 3, tzinfo=UTC)
 
     assert (
         parse_time("at", text, now)
-        == datetime.fromisoformat(f"2026-12-{meant}Z").timestamp() * 1000
+        == datetime.fromisoformat(f"2026-12-{expected}Z").timestamp() * 1000
     )
     with pytest.raises(Invalid, match="such as 2h"):
         parse_time("at", f"{text}?", now)

@@ -183,7 +183,7 @@ def test_consumers_with_different_workloads_are_not_compared() -> None:
         ((200,), False, "no healthy instance"),
     ],
 )
-def test_rollout_waits_and_says_why(
+def test_waiting_rollout_reports_the_reason(
     rates: tuple[float, ...], has_instance: bool, words: str
 ) -> None:
     run = run_of(GOOD, *rates)

@@ -1,7 +1,7 @@
 """Tests for watches that include the instances of other sites."""
 
+from tests.unit.server.registry.recorders import Reader
 from tests.unit.server.registry.sites.world import World, until
-from tests.unit.server.registry.test_watches import Reader
 from waypost._protocol.commands import Register
 from waypost._server.registry.reads.watches import WatchOptions
 from waypost.model import Instance
