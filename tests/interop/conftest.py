@@ -1,9 +1,10 @@
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.interop.over_http import Api
+from tests.interop.rest_client import Api
 from tests.support.process_cluster import ClusterProcesses
 
 
@@ -16,9 +17,6 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
 
 @pytest.fixture
 def api(cluster: ClusterProcesses) -> Iterator[Api]:
-    """What changes the registry, at whichever node is there."""
-    there = Api(cluster)
-    try:
-        yield there
-    finally:
-        there.close()
+    """A REST client that uses any running node of the cluster."""
+    with closing(Api(cluster)) as api:
+        yield api

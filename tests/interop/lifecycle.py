@@ -8,56 +8,57 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from tests.interop.over_http import Api
+from tests.interop.rest_client import Api
 from tests.support.process_cluster import ClusterProcesses
 
 SERVICE = "web"
-FATES = ("ill", "drained", "gone", "well", "late")
+INSTANCE_IDS = ("ill", "drained", "gone", "well", "late")
 Observations = dict[str, str]
 """The instances that are registered, and their health."""
 
 
-def live_through(
+def run_lifecycle(
     api: Api,
-    places: dict[str, dict[str, Any]],
-    sees: Callable[[Observations], None],
+    fields: dict[str, dict[str, Any]],
+    expect: Callable[[Observations], None],
     kill_the_leader: Callable[[], None],
 ) -> None:
-    """Have them come, get ill, be drained, leave and come back, and lose the leader.
+    """Register, fail, drain, deregister and restore instances, then kill the leader.
 
-    ``places`` says what each registers with; ``sees`` waits until that is seen.
+    ``fields`` has the registration of each instance. ``expect`` waits until the client under test
+    has observed the given instances.
     """
 
     def register(*ids: str) -> None:
         for each in ids:
-            api.register(SERVICE, each, **places[each])
+            api.register(SERVICE, each, **fields[each])
 
-    all_well = dict.fromkeys(("ill", "drained", "gone", "well"), "passing")
-    register(*all_well)
-    sees(all_well)
+    all_passing = dict.fromkeys(("ill", "drained", "gone", "well"), "passing")
+    register(*all_passing)
+    expect(all_passing)
 
     api.set_health(SERVICE, "ill", "critical")
     api.set_health(SERVICE, "drained", "draining")
     api.deregister(SERVICE, "gone")
-    sees({"ill": "critical", "drained": "draining", "well": "passing"})
+    expect({"ill": "critical", "drained": "draining", "well": "passing"})
 
     api.set_health(SERVICE, "ill", "passing")
     api.set_health(SERVICE, "drained", "passing")
     register("gone")
-    sees(all_well)
+    expect(all_passing)
 
     kill_the_leader()
-    sees(all_well)
+    expect(all_passing)
     api.deregister(SERVICE, "well")
     register("late")
-    sees(dict.fromkeys(("ill", "drained", "gone", "late"), "passing"))
+    expect(dict.fromkeys(("ill", "drained", "gone", "late"), "passing"))
 
 
 def usable(observed: Observations) -> set[str]:
-    """Whom a consumer should call."""
+    """Return the instances that a consumer should call."""
     return {each for each, health in observed.items() if health == "passing"}
 
 
 def killer(cluster: ClusterProcesses) -> Callable[[], None]:
-    """Kills who leads then."""
+    """Return a function that kills the current leader."""
     return lambda: asyncio.run(cluster.leader()).kill()

@@ -11,24 +11,24 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.interop.over_http import Api
-from tests.interop.program import installed
+from tests.interop.rest_client import Api
+from tests.support.downloads import installed
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
 
 
 class Loopback:
-    """Machines that are addresses of one."""
+    """Places each node at its own loopback address."""
 
     hosts = {"a": "127.0.0.1", "b": "127.0.0.2", "c": "127.0.0.3"}  # noqa: RUF012
 
     def at(self, name: str) -> list[str]:
-        """Each is here."""
+        """Return no command prefix, because all nodes share one namespace."""
         return []
 
 
 class Cluster:
-    """Three nodes, inside."""
+    """Three nodes that serve DNS on port 53."""
 
     def __init__(self, directory: Path) -> None:
         self._resolv_conf = directory / "resolv.conf"
@@ -37,10 +37,10 @@ class Cluster:
         self.name_servers("a")
 
     def name_servers(self, first: str) -> None:
-        """Have programs ask one node first."""
+        """List all nodes in ``resolv.conf``, starting with ``first``."""
         names = sorted(Loopback.hosts, key=lambda name: name != first)
         lines = [f"nameserver {Loopback.hosts[name]}\n" for name in names]
-        self._resolv_conf.write_text("".join(lines))  # in place: it is mounted
+        self._resolv_conf.write_text("".join(lines))  # A new file would not be mounted.
 
     def kill_the_leader(self, spared: str = "") -> None:
         """Make the leader the first name server and kill it. ``spared`` is an HTTP address."""
@@ -50,14 +50,14 @@ class Cluster:
 
     @property
     def follower(self) -> NodeProcess:
-        """One that does not lead now."""
+        """A node that is not the leader."""
         leader = asyncio.run(self.processes.leader())
         return next(node for node in self.processes.nodes.values() if node is not leader)
 
 
 @contextmanager
 def inside(directory: Path) -> Iterator[Cluster]:
-    """The cluster, where ``run_at_port_53`` brought this program."""
+    """Start the cluster. Only a module that ``run_at_port_53`` runs can call this."""
     cluster = Cluster(directory)
     try:
         cluster.processes.start()
@@ -68,7 +68,7 @@ def inside(directory: Path) -> Iterator[Cluster]:
 
 
 def run_at_port_53(module: str, directory: Path) -> str:
-    """Run a module in there, with the directory as its argument; returns what it prints."""
+    """Run a module in new namespaces with the directory as its argument. Return its output."""
     (directory / "resolv.conf").touch()
     unshare = [installed("unshare", "util-linux"), "--map-root-user", "--mount", "--net"]
     script = (

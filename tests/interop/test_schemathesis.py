@@ -19,9 +19,9 @@ CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 
 
 def described() -> dict[str, Any]:
-    """The description without the inputs whose rules it does not have, and that have own tests.
+    """Return the OpenAPI document without the inputs whose rules a schema cannot express.
 
-    These are the target of each kind of check, MCP and A2A descriptions, and the known sites.
+    These are check targets, MCP and A2A descriptions, and site names. They have their own tests.
     """
     schema: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
     for body in ("Registration", "RegisterItem"):
@@ -38,12 +38,12 @@ def described() -> dict[str, Any]:
     return schema
 
 
-# An event stream has no end, so nothing here would ever have read it.
+# Schemathesis reads each response completely, and an event stream never ends.
 SCHEMA = (
     schemathesis.openapi.from_dict(described())
     .exclude(path="/api/v1/watch")
     .exclude(path=CHECK, method="PUT")
-    # No schema says which texts are moments, or keys.
+    # A schema cannot express which strings are valid times or keys.
     .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
     .exclude(path="/api/v1/keys", method="POST")
     # A schema cannot require that shares add up to 100, or that steps increase.
@@ -54,9 +54,9 @@ SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
 
 @SCHEMA.hook
 def map_body(context: schemathesis.HookContext, body: object) -> object:
-    """Make valid what JSON Schema has no words to rule out.
+    """Correct the invalid values that JSON Schema cannot exclude.
 
-    1.0 is a whole number to it, and ``str.isprintable`` nothing that a pattern could say.
+    JSON Schema accepts 1.0 as an integer, and no pattern is equivalent to ``str.isprintable``.
     """
     match body:
         case str():
@@ -83,7 +83,7 @@ class OfflineDialer(Dialer):
 
 @pytest.fixture(scope="module")
 def base_url() -> Iterator[str]:
-    """A server on a loop and a thread of its own: the requests below are blocking ones."""
+    """Run the server in its own thread, because Schemathesis makes blocking requests."""
     started = threading.Event()
     found: list[str] = []
     loop = asyncio.new_event_loop()
@@ -111,5 +111,5 @@ def base_url() -> Iterator[str]:
     database=None,
     suppress_health_check=list(hypothesis.HealthCheck),
 )
-def test_every_answer_is_as_described(case: schemathesis.Case, base_url: str) -> None:
+def test_responses_match_the_openapi_document(case: schemathesis.Case, base_url: str) -> None:
     case.call_and_validate(base_url=base_url)

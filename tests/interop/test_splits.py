@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.consul.programs import PY_CONSUL, python_program
 from tests.interop.dns.programs import Backends, dig, haproxy
-from tests.interop.nacos.programs import Client
-from tests.interop.over_http import eventually
+from tests.support.clients.consul.programs import PY_CONSUL, python_program
+from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
+from tests.support.waiting import poll_until
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Instance
@@ -56,7 +56,7 @@ def node() -> Iterator[Node]:
 def test_dig_and_haproxy_follow_the_srv_weights(node: Node, tmp_path: Path) -> None:
     dns = node.addresses["dns"]
     with Backends(*node.places), haproxy(tmp_path / "haproxy", dns) as proxy:
-        eventually(lambda: proxy.seen() == set(HOSTS), proxy.log)
+        poll_until(lambda: proxy.seen() == set(HOSTS), proxy.log)
         node.split("web", {"1": 95, "2": 5})
 
         def is_split() -> bool:
@@ -64,7 +64,7 @@ def test_dig_and_haproxy_follow_the_srv_weights(node: Node, tmp_path: Path) -> N
             print(calls)
             return calls == pytest.approx({"1": 95, "2": 5}, abs=1)
 
-        eventually(is_split, proxy.log)
+        poll_until(is_split, proxy.log)
 
     records = map(str.split, dig(dns.rpartition(":")[2], "SRV", "web.service.waypost"))
     weights = node.percentages({int(port): int(weight) for _, weight, port, _ in records})
@@ -85,9 +85,9 @@ def test_py_consul_receives_the_weights_from_a_blocking_query(node: Node, tmp_pa
 @pytest.mark.parametrize("kind", ["python", "java"])
 def test_nacos_client_picks_by_the_pushed_weights(kind: str, node: Node, tmp_path: Path) -> None:
     with Client(kind, tmp_path, node.addresses["http"], 1) as client:
-        client.sees(*node.versions)
+        client.expect(*node.versions)
         node.split("shop", {"1": 95, "2": 5})
-        client.sees(*list(node.versions)[:3], by="pick")
+        client.expect(*list(node.versions)[:3], by="pick")
 
         picks = node.percentages(Counter(client.ports("pick")))
 

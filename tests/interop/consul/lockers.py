@@ -2,43 +2,28 @@
 
 import contextlib
 import json
-import signal
-import subprocess
 from collections.abc import Iterator
-from pathlib import Path
+
+from tests.support.processes import Process
 
 
 class Locker:
-    """A process that takes a lock again and again, and writes down when it held it."""
+    """A process that acquires a lock repeatedly, and records when it held the lock."""
 
-    def __init__(self, command: list[str], nodes: list[str], directory: Path, name: str) -> None:
-        self.times = directory / f"{name}.held"
-        self.log = directory / f"{name}.log"
-        with self.times.open("wb") as out, self.log.open("wb") as log:
-            self._process = subprocess.Popen(
-                [*command, name, *nodes],
-                stdout=out,
-                stderr=log,
-                # The kernel hangs up on who is stopped when the shell of its group ends.
-                start_new_session=True,
-            )
+    def __init__(self, command: list[str], nodes: list[str], name: str) -> None:
+        # The kernel sends SIGHUP to the stopped members of an orphaned process group.
+        self.process = Process([*command, name, *nodes], start_new_session=True)
 
     def held(self) -> list[tuple[int, int]]:
-        """From when to when, by the clock that all processes of a machine share."""
-        code = self._process.poll()
-        assert code is None, f"it ended with {code}: {self.log.read_text()[-3000:]}"
-        lines = self.times.read_text().splitlines(keepends=True)
-        return [tuple(json.loads(line)) for line in lines if line.endswith("\n")]
+        """Return the start and end of each time span, on the machine's monotonic clock."""
+        assert self.process.is_running, self.process
+        return [tuple(json.loads(line)) for line in self.process.out.split("\n")[:-1]]
 
     @contextlib.contextmanager
-    def stopped(self) -> Iterator[None]:
-        """Let it stand still meanwhile, as a machine does that swaps or is moved."""
-        self._process.send_signal(signal.SIGSTOP)
+    def paused(self) -> Iterator[None]:
+        """Pause the process, as swapping or a live migration would."""
+        self.process.pause()
         try:
             yield
         finally:
-            self._process.send_signal(signal.SIGCONT)
-
-    def stop(self) -> None:
-        self._process.kill()
-        self._process.wait()
+            self.process.resume()

@@ -10,65 +10,58 @@ import argparse
 import itertools
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from tests.interop.consul.lockers import Locker
-from tests.interop.consul.programs import PATRONI, python_command
+from tests.support.clients.consul.programs import PATRONI, python_command
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 
-TAKES_OVER_S: Final = 180
+TAKEOVER_TIMEOUT_S: Final = 180
+"""A takeover needs twice the TTL and the lock delay, and longer on a busy machine."""
 
 
-def run(nodes: list[str], directory: Path, rounds: int) -> list[float]:
-    """How long each round's primary was the last one before another followed, in seconds.
+def run(nodes: list[str], rounds: int) -> list[float]:
+    """Return the seconds between a primary's last renewal and the takeover, for each round.
 
-    Raises ``AssertionError`` where two were primaries at once.
+    Raise ``AssertionError`` if both candidates were primary at the same time.
     """
     command = python_command(PATRONI, "patroni_primary.py")
-    both = [Locker(command, [nodes[n % len(nodes)]], directory, f"pg-{n}") for n in range(2)]
+    both = [Locker(command, [nodes[n % len(nodes)]], f"pg-{n}") for n in range(2)]
     took: list[float] = []
     try:
-        until(lambda: any(each.held() for each in both))
+        poll_until(lambda: any(each.held() for each in both), timeout_s=TAKEOVER_TIMEOUT_S)
         for _ in range(rounds):
             primary = max(both, key=lambda each: each.held()[-1:])
             other = both[both.index(primary) - 1]
             since = renewed(primary)
-            with primary.stopped():
+            with primary.paused():
                 followed = renewed(other)
             took.append((followed - since) / 1e9)
             check(*both)
-        renewed(other)  # and the one that was resumed has seen that it is not the primary
+        renewed(other)  # By now, the resumed candidate has noticed its demotion.
         check(*both)
     finally:
         for each in both:
-            each.stop()
+            each.process.kill()
     return took
 
 
 def renewed(one: Locker) -> int:
-    """Wait until it takes the lock or renews it, and tell when it did."""
+    """Wait until a candidate acquires or renews the lock, and return the time of that."""
     before = len(one.held())
-    until(lambda: len(one.held()) > before)
+    poll_until(lambda: len(one.held()) > before, timeout_s=TAKEOVER_TIMEOUT_S)
     return one.held()[-1][0]
 
 
 def check(*both: Locker) -> None:
-    """Nobody is a primary before the watchdog of the one before has fired."""
+    """Check that a candidate became primary only after the other's watchdog had fired."""
     held = sorted((*span, number) for number, each in enumerate(both) for span in each.held())
     for (_, until_ns, one), (since_ns, _, other) in itertools.pairwise(held):
         assert one == other or until_ns <= since_ns, (
             f"two primaries for {(until_ns - since_ns) / 1e9:.1f} s"
         )
-
-
-def until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + TAKES_OVER_S
-    while not condition():
-        assert time.monotonic() < end, "nobody became the primary"
-        time.sleep(0.02)
 
 
 def main() -> None:
@@ -80,7 +73,7 @@ def main() -> None:
         try:
             cluster.start()
             nodes = [node.http for node in cluster.nodes.values()]
-            took = run(nodes, Path(directory), rounds)
+            took = run(nodes, rounds)
         finally:
             cluster.stop()
     print(

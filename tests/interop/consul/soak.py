@@ -25,20 +25,20 @@ import httpx2
 from tests.support.process_cluster import ClusterProcesses
 
 NOTIFY_DEADLINE_S = 20.0
-"""Of a change: an election and a start of a node included, on a machine that others use."""
+"""The time in which a watcher must see a change. It allows for an election and a restart."""
 WAIT = "45s"
 SERVICES_PER_WRITER = 8
 WRITERS = 5
 
 
 class Report:
-    """What was seen."""
+    """The counts and violations of one run."""
 
     def __init__(self) -> None:
         self.changes = 0
         self.responses = 0
         self.needless = 0
-        """Answers before their time with nothing new, while no node was killed."""
+        """Early responses without a change, while all nodes were up."""
         self.kills = 0
         self.slowest_s = 0.0
         self.lost: list[str] = []
@@ -46,14 +46,14 @@ class Report:
 
     def __str__(self) -> str:
         return (
-            f"{self.changes} changes, {self.responses} answers ({self.needless} needless), "
-            f"{self.kills} kills, slowest to be told {self.slowest_s:.2f} s, "
+            f"{self.changes} changes, {self.responses} responses ({self.needless} needless), "
+            f"{self.kills} kills, slowest notification {self.slowest_s:.2f} s, "
             f"{len(self.lost)} wake-ups lost, {len(self.backwards)} indexes backwards"
         )
 
 
 class Watcher:
-    """Follows one service, or the table of all."""
+    """Follows one path with blocking queries."""
 
     path = ""
 
@@ -71,15 +71,15 @@ class Watcher:
                 await asyncio.sleep(0.05)
 
     def knows(self, service: str, state: dict[str, str]) -> bool:
-        """Whether it was told that this is how the service is."""
+        """Return True if the watcher has received this state of the service."""
         raise NotImplementedError
 
     def watches(self, service: str) -> bool:
-        """Whether it is to be told of that service."""
+        """Return True if a change of the service affects the watcher's path."""
         raise NotImplementedError
 
     def read(self, response: Any) -> Any:
-        """What it keeps of an answer."""
+        """Return the part of a response that the watcher compares."""
         raise NotImplementedError
 
     async def _request(self) -> None:
@@ -121,7 +121,7 @@ class ServiceWatcher(Watcher):
 
 
 class TableWatcher(Watcher):
-    """Follows which services there are, and their tags."""
+    """Follows the list of services and their tags."""
 
     path = "catalog/services"
 
@@ -136,7 +136,7 @@ class TableWatcher(Watcher):
 
 
 class Soak:
-    """The cluster, who changes it, and who watches."""
+    """Runs the writers and the watchers, and kills the leader periodically."""
 
     def __init__(self, cluster: ClusterProcesses, watchers: int, seed: int) -> None:
         self.report = Report()
@@ -206,7 +206,7 @@ class Soak:
             await asyncio.sleep(self._random.uniform(0, 0.05))
 
     async def _put(self, path: str, body: Any) -> None:
-        """Until a node has said that it is done, as any client would."""
+        """Retry a write until a node acknowledges it."""
         while True:
             url = f"http://{self.any_node()}{path}"
             with contextlib.suppress(httpx2.HTTPError, OSError):

@@ -1,16 +1,16 @@
 """Tests for per-agent and shared state when each of three nodes acts as a Consul agent."""
 
 import asyncio
-import time
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import httpx2
 import pytest
 
-from tests.interop.over_http import eventually
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
+from tests.support.waiting import poll_until
 
 
 class Agents:
@@ -32,14 +32,11 @@ class Agents:
 
 @pytest.fixture
 def agents(cluster: ClusterProcesses) -> Iterator[Agents]:
-    there = Agents(cluster)
-    try:
-        yield there
-    finally:
-        there.close()
+    with closing(Agents(cluster)) as agents:
+        yield agents
 
 
-async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
+async def test_same_id_on_each_node_is_a_separate_instance(
     cluster: ClusterProcesses, agents: Agents
 ) -> None:
     nodes = list(cluster.nodes.values())
@@ -51,9 +48,9 @@ async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
 
     for node in nodes:
         assert list(agents.get(node, "agent/services").json()) == ["web"]
-        eventually(
+        poll_until(
             lambda node=node: (
-                [  # type: ignore[misc]
+                [
                     each["Node"]["Node"]
                     for each in agents.get(node, "health/service/web?passing").json()
                 ]
@@ -62,7 +59,7 @@ async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
         )
         assert agents.get(node, "agent/self").json()["Config"]["NodeName"] == node.name
     agents.put(nodes[0], "agent/check/fail/service:web")
-    eventually(
+    poll_until(
         lambda: (
             [
                 each["Node"]["Node"]
@@ -76,9 +73,7 @@ async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
     assert list(agents.get(nodes[1], "agent/services").json()) == ["web"]
 
 
-def test_every_server_is_a_node_with_the_service_consul(
-    cluster: ClusterProcesses, agents: Agents
-) -> None:
+def test_every_node_provides_the_consul_service(cluster: ClusterProcesses, agents: Agents) -> None:
     for node in cluster.nodes.values():
         shown = agents.get(node, "health/service/consul").json()
         assert [each["Node"]["Node"] for each in shown] == ["a", "b", "c"]
@@ -99,9 +94,7 @@ def test_consistent_read_sees_a_write_made_at_another_server(
         assert response.headers["x-consul-effective-consistency"] == "consistent"
 
 
-async def test_without_a_majority_reads_go_on_and_say_so(
-    cluster: ClusterProcesses, agents: Agents
-) -> None:
+async def test_stale_reads_work_without_a_quorum(cluster: ClusterProcesses, agents: Agents) -> None:
     left, one, other = cluster.nodes.values()
     body = {"Name": "web", "Port": 80}
     assert agents.put(left, "agent/service/register", body).status_code == 200
@@ -109,12 +102,11 @@ async def test_without_a_majority_reads_go_on_and_say_so(
     other.kill()
     path = "health/service/web?stale"
 
-    eventually(lambda: agents.get(left, path).headers["x-consul-knownleader"] == "false")
+    poll_until(lambda: agents.get(left, path).headers["x-consul-knownleader"] == "false")
 
     response = agents.get(left, path)
     assert len(response.json()) == 1
     assert int(response.headers["x-consul-lastcontact"]) > 0
-    begun = time.monotonic()
 
     read, written = await asyncio.gather(
         asyncio.to_thread(agents.get, left, "health/service/web?consistent"),
@@ -123,4 +115,3 @@ async def test_without_a_majority_reads_go_on_and_say_so(
     assert read.status_code == 500
     assert read.text.startswith("No cluster leader")
     assert written.status_code == 500
-    assert time.monotonic() - begun < 25

@@ -10,13 +10,14 @@ import httpx2
 
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
+from tests.support.waiting import wait_until
 
 KEYS = [f"soak/{directory}/{number}" for directory in "ab" for number in range(3)]
 PREFIXES = ["soak/", "soak/a/", "soak/b"]
 
 
 class Follower:
-    """A client that blocks on a path, at one node after another, and keeps what it was told."""
+    """A client that follows a path with blocking queries, and fails over between nodes."""
 
     def __init__(self, nodes: list[NodeProcess], path: str, begins: int) -> None:
         self.path = path
@@ -47,7 +48,7 @@ class Follower:
 
 
 class Writer:
-    """A client that changes keys, and knows what came of it."""
+    """A client that changes keys at random, and counts the acknowledged changes."""
 
     def __init__(self, nodes: list[NodeProcess]) -> None:
         self._nodes = nodes
@@ -60,8 +61,13 @@ class Writer:
                 await self._change(client)
                 await asyncio.sleep(0.005)
 
+    async def write(self, count: int) -> None:
+        """Wait until ``count`` more changes have been acknowledged."""
+        target = self.changes + count
+        await wait_until(lambda: self.changes >= target)
+
     async def state(self, client: httpx2.AsyncClient) -> dict[str, str]:
-        """All keys, as of now."""
+        """Return all keys from a consistent read."""
         response = await client.get(f"http://{self._nodes[0].http}/v1/kv/soak/?recurse&consistent")
         if response.status_code == 404:
             return {}
@@ -82,7 +88,7 @@ class Writer:
             self.changes += response.status_code == 200
 
 
-async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
+async def test_key_watches_miss_no_change_while_nodes_fail(
     tmp_path: Path,
 ) -> None:
     cluster = ClusterProcesses(tmp_path)
@@ -97,7 +103,7 @@ async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
         writing = asyncio.create_task(writer.run())
         try:
             for turn in range(3):
-                await asyncio.sleep(2)
+                await writer.write(50)
                 lost = await cluster.leader() if turn < 2 else None
                 for node in nodes if lost is None else [lost]:
                     node.kill()
@@ -105,7 +111,7 @@ async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
                     node.begin()
                 for node in nodes if lost is None else [lost]:
                     await asyncio.to_thread(node.wait_ready)
-            await asyncio.sleep(1)
+            await writer.write(25)
             writing.cancel()
             await asyncio.gather(writing, return_exceptions=True)
             await cluster.leader()
@@ -123,23 +129,19 @@ async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
 async def follow_up(
     followers: list[Follower], running: list["asyncio.Task[None]"], writer: Writer
 ) -> None:
-    """Everybody knows the last state soon, though it changes no more."""
-    async with httpx2.AsyncClient(timeout=10) as client, asyncio.timeout(30):
-        while True:
-            with contextlib.suppress(httpx2.HTTPError):
-                last = await writer.state(client)
-                break
-            await asyncio.sleep(0.1)
-    behind = followers
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(15):
-            while behind:
-                await asyncio.sleep(0.05)
-                behind = [each for each in followers if each.shown != expected(each.path, last)]
-                for task in running:
-                    if task.done():
-                        task.result()
-    assert not behind, [(each.path, each.shown, last) for each in behind]
+    """Wait until every follower has the final state, without a further write."""
+
+    async def is_current() -> bool:
+        for task in running:
+            if task.done():
+                task.result()
+        with contextlib.suppress(httpx2.HTTPError):
+            last = await writer.state(client)
+            return all(each.shown == expected(each.path, last) for each in followers)
+        return False
+
+    async with httpx2.AsyncClient(timeout=10) as client:
+        await wait_until(is_current, lambda: [(each.path, each.shown) for each in followers])
 
 
 def expected(path: str, state: dict[str, str]) -> dict[str, str]:

@@ -9,19 +9,19 @@ import httpx2
 import pytest
 
 from tests.interop.consul.lockers import Locker
-from tests.interop.consul.programs import (
+from tests.support.clients.consul.programs import (
     PY_CONSUL,
     PYTHON_CONSUL2,
     Traefik,
     js_command,
     python_command,
 )
-from tests.interop.over_http import eventually
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 
 
 def follower(cluster: ClusterProcesses) -> str:
-    """Where a node is that does not lead."""
+    """Return the HTTP address of a node that is not the leader."""
     leader = asyncio.run(cluster.leader())
     return next(node.http for node in cluster.nodes.values() if node is not leader)
 
@@ -32,15 +32,13 @@ def run(command: list[str]) -> None:
 
 
 @pytest.mark.parametrize(("package", "more"), [(PY_CONSUL, ["ttl"]), (PYTHON_CONSUL2, [])])
-def test_python_clients_keep_keys_and_hold_locks(
+def test_python_client_stores_keys_and_holds_locks(
     package: str, more: list[str], cluster: ClusterProcesses
 ) -> None:
     run([*python_command(package, "py_keys.py"), follower(cluster), *more])
 
 
-def test_the_node_js_client_keeps_keys_and_holds_locks(
-    cluster: ClusterProcesses, tmp_path: Path
-) -> None:
+def test_js_client_stores_keys_and_holds_locks(cluster: ClusterProcesses, tmp_path: Path) -> None:
     run([*js_command(tmp_path / "js", "js_keys.js"), follower(cluster)])
 
 
@@ -56,35 +54,35 @@ def test_traefik_takes_its_configuration_from_keys(
     put("traefik/http/routers/web/rule", "Host(`web.example`)")
     put("traefik/http/routers/web/service", "web")
     put(f"{servers}/0/url", "http://127.1.0.1:80")
-    with Traefik(tmp_path / "traefik", at, of_keys=True) as traefik:
-        traefik.until("web", "http://127.1.0.1:80")
+    with Traefik(tmp_path / "traefik", at, from_keys=True) as traefik:
+        traefik.expect("web", "http://127.1.0.1:80")
         put(f"{servers}/1/url", "http://127.1.0.2:80")
-        traefik.until("web", "http://127.1.0.1:80", "http://127.1.0.2:80")
+        traefik.expect("web", "http://127.1.0.1:80", "http://127.1.0.2:80")
         asyncio.run(cluster.leader_but(at)).kill()
         asyncio.run(cluster.leader())
         removed = httpx2.delete(f"http://{at}/v1/kv/{servers}/1?recurse", timeout=10)
         assert removed.json() is True
-        traefik.until("web", "http://127.1.0.1:80")
+        traefik.expect("web", "http://127.1.0.1:80")
 
 
-def test_exactly_one_holds_a_lock_at_any_time_though_the_leader_is_killed(
+def test_lock_has_one_holder_while_leaders_are_killed(
     cluster: ClusterProcesses, tmp_path: Path
 ) -> None:
     nodes = [node.http for node in cluster.nodes.values()]
     lockers = [
-        Locker(python_command(PY_CONSUL, "py_locker.py"), nodes, tmp_path, "p"),
-        Locker(js_command(tmp_path / "js", "js_locker.js"), nodes[::-1], tmp_path, "j"),
+        Locker(python_command(PY_CONSUL, "py_locker.py"), nodes, "p"),
+        Locker(js_command(tmp_path / "js", "js_locker.js"), nodes[::-1], "j"),
     ]
     try:
 
         def all_held(times: int) -> None:
             before = [len(locker.held()) for locker in lockers]
-            eventually(
+            poll_until(
                 lambda: all(
                     len(locker.held()) >= count + times
                     for locker, count in zip(lockers, before, strict=True)
                 ),
-                lambda: [locker.log.read_text()[-2000:] for locker in lockers],
+                lambda: [locker.process for locker in lockers],
             )
 
         all_held(10)
@@ -99,6 +97,6 @@ def test_exactly_one_holds_a_lock_at_any_time_though_the_leader_is_killed(
         held = sorted(time for locker in lockers for time in locker.held())
     finally:
         for locker in lockers:
-            locker.stop()
+            locker.process.kill()
     for (_, until), (since, _) in itertools.pairwise(held):
-        assert until <= since, "two held it at once"
+        assert until <= since, "Two clients held the lock at the same time."

@@ -8,7 +8,7 @@ from tests.interop.consul import soak
 
 
 @pytest.mark.prove
-async def test_no_wake_up_is_lost_and_no_index_goes_back_when_leaders_are_killed(
+async def test_blocking_queries_miss_no_change_while_leaders_die(
     tmp_path: Path,
 ) -> None:
     report = await soak.run(tmp_path, seconds=8, watchers=80, kill_every_s=3, seed=20261122)

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -19,9 +18,11 @@ from tests.interop.containers.kubelet import (
     NAMESPACE,
     Kubelet,
 )
-from tests.interop.sync.servers import WAYPOST, Etcd, Kubernetes, Provider
+from tests.interop.sync.servers import Etcd, Kubernetes, Provider
 from tests.support.namespaces import Network
 from tests.support.paths import ROOT
+from tests.support.processes import WAYPOST
+from tests.support.waiting import poll_until
 
 CHART = ROOT / "deploy/helm"
 CONTROLLERS = "statefulset,daemonset,job,serviceaccount,garbagecollector,pvc-protection,disruption"
@@ -60,11 +61,13 @@ class Release:
         self.name, self.api, self.kubelet = name, api, kubelet
 
     def wait(self, is_done: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 120
-        while not is_done():
-            assert time.monotonic() < deadline, "timed out"
+        """Run the pods until a condition is true."""
+
+        def reconcile() -> object:
             self.kubelet.reconcile()
-            time.sleep(0.3)
+            return is_done()
+
+        poll_until(reconcile, timeout_s=120)
 
     def helm(self, *arguments: str) -> None:
         print("helm", *arguments, flush=True)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.cached import from_conda
 from tests.interop.sync.servers import Kubernetes
+from tests.support.downloads import from_conda
 from tests.support.namespaces import run_in_namespace
 
 

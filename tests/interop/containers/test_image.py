@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.cached import from_conda
-from tests.interop.over_http import eventually
-from tests.interop.program import Program
-from tests.interop.sync.servers import WAYPOST
+from tests.support.clients.program import Program
+from tests.support.downloads import from_conda
 from tests.support.paths import ROOT
+from tests.support.processes import WAYPOST
+from tests.support.waiting import poll_until
 
 DEPLOY = ROOT / "deploy"
 IMAGE = os.environ.get("WAYPOST_IMAGE", "")
@@ -43,7 +43,7 @@ def is_healthy(container: str) -> bool:
 
 
 def wait_until_healthy(container: str) -> None:
-    eventually(lambda: is_healthy(container), lambda: podman(f"logs {container}"), patience_s=90)
+    poll_until(lambda: is_healthy(container), lambda: podman(f"logs {container}"), timeout_s=90)
 
 
 def up(compose: list[str]) -> None:
@@ -56,7 +56,7 @@ def up(compose: list[str]) -> None:
 
     with subprocess.Popen([*compose, "up", "--wait", "--no-build"]) as process:
         try:
-            eventually(has_finished, patience_s=120)
+            poll_until(has_finished, timeout_s=120)
         finally:
             process.kill()
     assert process.returncode == 0
@@ -69,7 +69,7 @@ def project(file: str, directory: Path) -> Iterator[list[str]]:
     compose = [from_conda("docker-compose", "docker-compose"), "-H", url, "-p", "waypost-test"]
     compose += ["-f", str(DEPLOY / file)]
     with Program(directory, ["podman", "system", "service", "--time=0", url]):
-        eventually((directory / "api").exists)
+        poll_until((directory / "api").exists)
         try:
             up(compose)
             yield compose
@@ -114,4 +114,4 @@ def test_cluster_survives_one_failure_and_is_unhealthy_after_two(tmp_path: Path)
         client = f"run --rm --network=waypost-test_default --env=WAYPOST={server} {IMAGE}"
         podman(f"{client} register orders --port=80 --ttl=0")
         podman(f"stop {b}")
-        eventually(lambda: not is_healthy(c))
+        poll_until(lambda: not is_healthy(c))

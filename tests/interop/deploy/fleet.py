@@ -19,7 +19,7 @@ from tests.support.namespaces import Network
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost._client.desired_state import PLACEHOLDER_PORT
 
 PAGE = (ROOT / "docs/how-to/deploy-services.md").read_text()
@@ -89,7 +89,7 @@ class Fleet:
     async def start_registry(self) -> None:
         """Start the registry. If it is secured, create tokens for the replicas and consumers."""
         self.spawn(self.registry_port)
-        await until(lambda: '"event": "ready"' in self.log, START_TIMEOUT_S)
+        await wait_until(lambda: '"event": "ready"' in self.log, timeout_s=START_TIMEOUT_S)
         if self._network:
             self._access = self._allow("orders")
             self.address = self._allow("checkout").format(host=self.host_of(self.registry_port))
@@ -122,14 +122,14 @@ class Fleet:
         ]
 
     async def start(self, *ports: int) -> None:
-        await until(lambda: set(ports).isdisjoint(self.serving))
+        await wait_until(lambda: set(ports).isdisjoint(self.serving))
         for port in ports:
             self.spawn(port)
-        await until(lambda: set(ports).issubset(self.serving), START_TIMEOUT_S)
+        await wait_until(lambda: set(ports).issubset(self.serving), timeout_s=START_TIMEOUT_S)
 
     async def stop(self, port: int) -> None:
         self.processes[port].terminate()
-        await until(lambda: self.processes[port].poll() is not None)
+        await wait_until(lambda: self.processes[port].poll() is not None)
 
     def signal_all(self, port: int, number: int) -> None:
         with suppress(ProcessLookupError):
@@ -150,21 +150,21 @@ async def empty_fleet(
 ) -> AsyncIterator[Fleet]:
     """Start only the registry. Print the log after a failure, and kill all processes at the end."""
     with tempfile.TemporaryDirectory() as folder:
-        made = Fleet(Path(folder), command, count, network)
+        replicas = Fleet(Path(folder), command, count, network)
         try:
-            await made.start_registry()
-            async with waypost.connect(made.address, cache_dir=None) as made.client:
-                yield made
+            await replicas.start_registry()
+            async with waypost.connect(replicas.address, cache_dir=None) as replicas.client:
+                yield replicas
         except (Exception, asyncio.CancelledError):
-            print(made.log[-6_000:], file=sys.stderr)
+            print(replicas.log[-6_000:], file=sys.stderr)
             raise
         finally:
-            for port in made.processes:
-                made.kill(port)
+            for port in replicas.processes:
+                replicas.kill(port)
 
 
 @asynccontextmanager
 async def fleet(command: str, count: int = 3) -> AsyncIterator[Fleet]:
-    async with empty_fleet(command, count) as made:
-        await made.start(*made.ports)
-        yield made
+    async with empty_fleet(command, count) as replicas:
+        await replicas.start(*replicas.ports)
+        yield replicas

@@ -22,7 +22,7 @@ from tests.interop.deploy.rows import ROWS, TASKS, Row
 from tests.interop.deploy.trials import traffic
 from tests.support.callers import CALLERS, caller
 from tests.support.namespaces import Network, run_in_namespace
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 ROLLING_RESTARTS = 3
 MACHINES = "ab"
@@ -78,7 +78,9 @@ def _broker(row: Row, fleet: Fleet) -> Iterator[None]:
 
 async def _check_refusal(row: Row, fleet: Fleet) -> None:
     fleet.spawn(port := fleet.ports[0])
-    await until(lambda: fleet.processes[port].poll() is not None or fleet.records, START_TIMEOUT_S)
+    await wait_until(
+        lambda: fleet.processes[port].poll() is not None or fleet.records, timeout_s=START_TIMEOUT_S
+    )
     assert not fleet.records, "The server was registered."
     assert fleet.processes[port].returncode, "The server exited with code 0."
     assert row.refusal in fleet.log, f"The output does not contain {row.refusal!r}."
@@ -98,7 +100,7 @@ async def _check_restarts(row: Row, fleet: Fleet) -> None:
         assert calls.failed == {"GET": [], "POST": []}, calls.failed
         assert not fleet.posted_twice(), f"These POSTs ran twice: {fleet.posted_twice()}"
         await asyncio.gather(*(_stop(row, fleet, port) for port in fleet.ports))
-        await until(lambda: all(states[-1] == "down" for states in history.values()))
+        await wait_until(lambda: all(states[-1] == "down" for states in history.values()))
 
     # The broker holds the tasks for a Celery worker, so the worker has no traffic to drain.
     states = ["passing", "down"] if row.clients == TASKS else ["passing", "draining", "down"]
@@ -155,7 +157,7 @@ async def _history(fleet: Fleet) -> AsyncIterator[dict[str, list[str]]]:
 
 async def _wait_for_request(fleet: Fleet, port: int) -> None:
     (marker := fleet.folder / f"served-{port}").unlink(missing_ok=True)
-    await until(marker.exists)
+    await wait_until(marker.exists)
 
 
 async def _stop(row: Row, fleet: Fleet, port: int) -> None:
@@ -164,8 +166,8 @@ async def _stop(row: Row, fleet: Fleet, port: int) -> None:
     process, host = fleet.processes[port], fleet.host_of(port)
     code = process.returncode
     assert code in (*CLEAN_EXITS, row.exit_code), f"The server exited with code {code}."
-    await until(lambda: not _is_session_running(process.pid))
-    await until(lambda: all(record.instance.host != host for record in fleet.records))
+    await wait_until(lambda: not _is_session_running(process.pid))
+    await wait_until(lambda: all(record.instance.host != host for record in fleet.records))
 
 
 def _is_session_running(session: int) -> bool:

@@ -7,7 +7,7 @@ import pytest
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, empty_fleet, fleet
 from tests.support.callers import caller
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
 SERVERS = {
@@ -22,21 +22,21 @@ SERVERS = {
 
 @pytest.mark.parametrize("server", SERVERS)
 async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
-    async with fleet(SERVERS[server], 2) as there, caller("aiohttp") as call:
-        endpoint, _ = there.client.service("orders")._live.pool.endpoints
+    async with fleet(SERVERS[server], 2) as replicas, caller("aiohttp") as call:
+        endpoint, _ = replicas.client.service("orders")._live.pool.endpoints
         port = endpoint.instance.port
         url = f"http://127.0.0.1:{port}/"
         while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:
             assert status == 503
-        (there.folder / f"failing-{port}").touch()
+        (replicas.folder / f"failing-{port}").touch()
         while endpoint.load_weight == 1:
-            for each in there.ports:  # Failures count only if another instance succeeds.
+            for each in replicas.ports:  # Failures count only if another instance succeeds.
                 await call("GET", f"http://127.0.0.1:{each}/")
             await asyncio.sleep(0.02)
 
-        async with there.client.watch("orders") as watch:
+        async with replicas.client.watch("orders") as watch:
             await watch.take()
-            await there.stop(port)
+            await replicas.stop(port)
             assert (await anext(watch)).record.health == "draining"
 
 
@@ -52,25 +52,25 @@ async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
 )
 async def test_running_request_finishes_before_the_server_stops(command: str) -> None:
     async with (
-        fleet(command, 1) as there,
-        caller("aiohttp", waypost.Balancer(there.client)) as call,
+        fleet(command, 1) as replicas,
+        caller("aiohttp", waypost.Balancer(replicas.client)) as call,
     ):
-        (port,) = there.ports
+        (port,) = replicas.ports
         post = asyncio.ensure_future(call("POST", "http://orders/?takes=3"))
-        await until((there.folder / f"served-{port}").exists)
-        await there.stop(port)
+        await wait_until((replicas.folder / f"served-{port}").exists)
+        await replicas.stop(port)
 
         assert (await post).status == 200
 
 
 async def test_application_that_is_hooked_repeatedly_has_one_instance_per_name() -> None:
     async with (
-        fleet("hypercorn shop.two_names:app --bind 127.0.0.1:8000 -w 0", 1) as there,
-        there.client.watch("orders") as orders,
-        there.client.watch("billing") as billing,
+        fleet("hypercorn shop.two_names:app --bind 127.0.0.1:8000 -w 0", 1) as replicas,
+        replicas.client.watch("orders") as orders,
+        replicas.client.watch("billing") as billing,
     ):
-        await until(lambda: there.client.service("billing").instances)
-        await there.stop(there.ports[0])
+        await wait_until(lambda: replicas.client.service("billing").instances)
+        await replicas.stop(replicas.ports[0])
 
         for watch in (orders, billing):
             assert [(await anext(watch)).kind for _ in range(3)] == ["up", "changed", "down"]
@@ -82,7 +82,7 @@ async def test_gunicorn_hook_and_application_hook_accept_each_others_calls() -> 
             "import shop.wsgi, waypost\napp = waypost.wsgi.registered(shop.wsgi.app, 'billing')"
         )
         await servers.start(*servers.ports)
-        await until(lambda: servers.client.service("billing").instances)
+        await wait_until(lambda: servers.client.service("billing").instances)
 
         async with caller("httpx", waypost.Balancer(servers.client)) as call:
             for name in ("orders", "billing"):
@@ -90,18 +90,20 @@ async def test_gunicorn_hook_and_application_hook_accept_each_others_calls() -> 
 
 
 async def test_instance_is_critical_only_while_all_event_loops_are_blocked() -> None:
-    async with fleet("uvicorn shop.blocking:app --port 8000 --workers 2", 1) as there:
-        await until(lambda: len(list(there.folder.glob("serves-*"))) == 2)
-        flags = [each.with_name(f"blocks{each.name[6:]}") for each in there.folder.glob("serves-*")]
+    async with fleet("uvicorn shop.blocking:app --port 8000 --workers 2", 1) as replicas:
+        await wait_until(lambda: len(list(replicas.folder.glob("serves-*"))) == 2)
+        flags = [
+            each.with_name(f"blocks{each.name[6:]}") for each in replicas.folder.glob("serves-*")
+        ]
 
         for recovering in flags:
             for flag in flags:
                 flag.touch()
-            await until(lambda: [each.health for each in there.records] == ["critical"])
+            await wait_until(lambda: [each.health for each in replicas.records] == ["critical"])
             recovering.unlink()
-            await until(lambda: there.serving)
+            await wait_until(lambda: replicas.serving)
 
 
 async def test_gunicorn_registers_the_socket_that_other_machines_can_reach() -> None:
-    async with fleet("gunicorn shop.wsgi:app -b 127.0.0.1:0 -b 0.0.0.0:8000", 1) as there:
-        assert there.serving == there.ports
+    async with fleet("gunicorn shop.wsgi:app -b 127.0.0.1:0 -b 0.0.0.0:8000", 1) as replicas:
+        assert replicas.serving == replicas.ports

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 WARN_SOON = "from waypost.integrations._inbound import startup\nstartup.WARN_S = 0.2\n"
 BLOCK = "import time\ntime.sleep(600)\n"
@@ -55,7 +55,7 @@ CASES = {
 
 async def run_until_logged(fleet: Fleet, text: str) -> None:
     fleet.spawn(fleet.ports[0])
-    await until(lambda: text in fleet.log, START_TIMEOUT_S)
+    await wait_until(lambda: text in fleet.log, timeout_s=START_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("case", CASES)

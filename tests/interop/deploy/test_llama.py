@@ -18,7 +18,7 @@ from openai.types.chat import ChatCompletionChunk
 import waypost
 from tests.interop.deploy.fleet import Fleet, empty_fleet, fleet
 from tests.interop.deploy.llama import server_command, write_model
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 PROGRAM = shutil.which("llama-server")
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs llama-server (see CONTRIBUTING.md)")
@@ -79,7 +79,7 @@ async def restart_during_a_response(replicas: Fleet, client: openai.AsyncOpenAI,
     os.kill(pid, signal.SIGSTOP)
     try:
         stopping = asyncio.create_task(replicas.stop(port))
-        await until(lambda: replicas.log.count("Waiting up to") > waits)
+        await wait_until(lambda: replicas.log.count("Waiting up to") > waits)
     finally:
         os.kill(pid, signal.SIGCONT)
     assert await text_of(started[1]) == "a" * 1500
@@ -120,7 +120,7 @@ async def test_saturated_replica_receives_less_than_its_share(tmp_path: Path) ->
             base_url=f"http://127.0.0.1:{saturated}/v1", api_key=KEY, max_retries=0
         ) as other:
             queue = [asyncio.create_task(begin(other, 8000)) for _ in range(12)]
-            await until(lambda: endpoint.load_weight < 0.5)
+            await wait_until(lambda: endpoint.load_weight < 0.5)
             calls: list[asyncio.Task[int]] = []
             for _ in range(60):
                 calls.append(asyncio.create_task(complete(client)))
@@ -138,7 +138,7 @@ async def test_server_is_not_registered_while_it_loads_its_model(tmp_path: Path)
     async with empty_fleet(wrapped_server(model), 1) as replicas:
         replicas.spawn(port := replicas.ports[0])
         try:
-            await until(lambda: "once it has loaded its model" in replicas.log)
+            await wait_until(lambda: "once it has loaded its model" in replicas.log)
             assert not replicas.records
         finally:
             os.kill(server_pid(replicas, port), signal.SIGKILL)

@@ -7,12 +7,12 @@ import pytest
 
 from tests.interop.deploy.fleet import Fleet, fleet
 from tests.interop.deploy.trials import MCP_SERVER
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 
-async def listed_urls(there: Fleet) -> list[str]:
+async def listed_urls(replicas: Fleet) -> list[str]:
     async with httpx2.AsyncClient() as http:
-        (entry,) = (await http.get(f"{there.url}/v0.1/servers")).json()["servers"]
+        (entry,) = (await http.get(f"{replicas.url}/v0.1/servers")).json()["servers"]
     return [remote["url"] for remote in entry["server"]["remotes"]]
 
 
@@ -27,28 +27,28 @@ async def test_mcp_listing_leads_to_the_live_replicas(mode: str) -> None:
         assert isinstance(content, TextContent)
         return int(content.text)
 
-    async with fleet(MCP_SERVER, 2) as there:
-        ports = await asyncio.gather(*map(call, await listed_urls(there)))
-        assert sorted(ports) == sorted(there.ports)
+    async with fleet(MCP_SERVER, 2) as replicas:
+        ports = await asyncio.gather(*map(call, await listed_urls(replicas)))
+        assert sorted(ports) == sorted(replicas.ports)
 
-        there.kill(ports[0])
-        await until(lambda: len(there.serving) == 1)
-        assert [await call(url) for url in await listed_urls(there)] == ports[1:]
+        replicas.kill(ports[0])
+        await wait_until(lambda: len(replicas.serving) == 1)
+        assert [await call(url) for url in await listed_urls(replicas)] == ports[1:]
 
 
 async def test_mcp_client_shows_that_the_registry_does_not_forward_calls() -> None:
     from mcp import Client, MCPError
 
     error = pytest.RaisesExc(MCPError, match="does not forward calls")
-    async with fleet(MCP_SERVER, 1) as there:
+    async with fleet(MCP_SERVER, 1) as replicas:
         with pytest.RaisesGroup(error, flatten_subgroups=True, allow_unwrapped=True):
-            async with Client(f"{there.url}/mcp/com.example/orders") as client:
+            async with Client(f"{replicas.url}/mcp/com.example/orders") as client:
                 await client.list_tools()
 
 
 @pytest.mark.filterwarnings("ignore:Legacy A2A tracing")
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
-async def test_an_agent_is_found_by_a_search_and_called_by_its_card(binding: str) -> None:
+async def test_a2a_agent_is_found_by_search_and_called(binding: str) -> None:
     import httpx
     from a2a.client import ClientConfig, create_client
     from a2a.helpers import new_text_message
@@ -56,8 +56,8 @@ async def test_an_agent_is_found_by_a_search_and_called_by_its_card(binding: str
 
     request = SendMessageRequest(message=new_text_message("where?", role=Role.ROLE_USER))
     command = f"env BINDING={binding} uvicorn shop.agent:app --port 8000"
-    async with fleet(command, 2) as there, httpx.AsyncClient(timeout=30) as http:
-        found = await http.post(f"{there.url}/search", json={"query": {"text": "order"}})
+    async with fleet(command, 2) as replicas, httpx.AsyncClient(timeout=30) as http:
+        found = await http.post(f"{replicas.url}/search", json={"query": {"text": "order"}})
         base = found.json()["results"][0]["url"].removesuffix("/.well-known/agent-card.json")
         config = ClientConfig(httpx_client=http, supported_protocol_bindings=[binding])
 
@@ -67,6 +67,6 @@ async def test_an_agent_is_found_by_a_search_and_called_by_its_card(binding: str
             return int(response.message.parts[0].text)
 
         first = await call()
-        there.kill(first)
-        await until(lambda: len(there.serving) == 1)
-        assert {first, await call()} == set(there.ports)
+        replicas.kill(first)
+        await wait_until(lambda: len(replicas.serving) == 1)
+        assert {first, await call()} == set(replicas.ports)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.interop.deploy.fleet import START_TIMEOUT_S, empty_fleet
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 APPS = """
 import os, waypost
@@ -64,5 +64,5 @@ async def test_unpickled_application_registers(case: str) -> None:
         fleet.environment["CASE"] = case
         fleet.spawn(fleet.ports[0])
 
-        await until(lambda: fleet.serving == fleet.ports, START_TIMEOUT_S)
+        await wait_until(lambda: fleet.serving == fleet.ports, timeout_s=START_TIMEOUT_S)
         assert "not registered" not in fleet.log

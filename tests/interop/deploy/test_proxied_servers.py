@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tests.interop.deploy.fleet import START_TIMEOUT_S, Fleet, empty_fleet
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 APP = """
 import os, waypost
@@ -31,8 +31,10 @@ async def two_servers_with_one_port() -> AsyncIterator[Fleet]:
         (fleet.folder / "proxied.py").write_text(APP + JOINED)
         for count, port in enumerate(fleet.ports, 1):
             fleet.spawn(port)
-            await until(lambda n=count: fleet.log.count("joined") == n, START_TIMEOUT_S)
-            await until(lambda: fleet.serving)
+            await wait_until(
+                lambda n=count: fleet.log.count("joined") == n, timeout_s=START_TIMEOUT_S
+            )
+            await wait_until(lambda: fleet.serving)
         yield fleet
 
 
@@ -67,5 +69,7 @@ async def test_server_does_not_continue_the_instance_of_killed_servers() -> None
             fleet.kill(port)
         fleet.spawn(fleet.ports[0])
 
-        await until(lambda: fleet.log.count("Waypost registered") == 2, START_TIMEOUT_S)
+        await wait_until(
+            lambda: fleet.log.count("Waypost registered") == 2, timeout_s=START_TIMEOUT_S
+        )
         await fleet.stop(fleet.ports[0])

@@ -16,7 +16,7 @@ import rq
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.replicas import replicas
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from tests.unit.server.api.mounted import mounted
 
 PAGE = (ROOT / "docs/how-to/jobs-and-functions.md").read_text()
@@ -38,7 +38,7 @@ async def test_jobs_are_counted_and_survive_an_outage(tmp_path: Path) -> None:
 
     async def run(function: str, argument: object) -> Any:
         job = queue.enqueue(f"jobs.{function}", argument)
-        await until(lambda: job.get_status() in ("finished", "failed"))
+        await wait_until(lambda: job.get_status() in ("finished", "failed"))
         assert job.is_finished, job.latest_result().exc_string
         return job.return_value()
 
@@ -57,8 +57,8 @@ async def test_jobs_are_counted_and_survive_an_outage(tmp_path: Path) -> None:
 
             assert [await run("send_receipt", order) for order in range(3)] == [200] * 3
             assert list(tmp_path.glob("waypost/*.msgpack"))
-            await until(lambda: [counts.requests for *_, counts in store.own_counts()] == [3])
+            await wait_until(lambda: [counts.requests for *_, counts in store.own_counts()] == [3])
             await run("send_receipts", [4, 5, 6, 7])
-            await until(lambda: [counts.requests for *_, counts in store.own_counts()] == [7])
+            await wait_until(lambda: [counts.requests for *_, counts in store.own_counts()] == [7])
 
         assert await run("send_receipt", 8) == 200

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from tests.interop.deploy.fleet import START_TIMEOUT_S, empty_fleet
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 WSGI = """
 import multiprocessing, os, socket, subprocess, threading, time, waitress, waypost
@@ -74,7 +74,7 @@ async def test_server_in_a_forked_child_registers(case: str) -> None:
 async def test_child_without_a_socket_of_its_own_does_not_search() -> None:
     async with empty_fleet(python(JOB), 1) as fleet:
         fleet.spawn(fleet.ports[0])
-        await until(lambda: "job:" in fleet.log, START_TIMEOUT_S)
+        await wait_until(lambda: "job:" in fleet.log, timeout_s=START_TIMEOUT_S)
 
         assert "exec: 1\n" in fleet.log
         assert "job: waypost fork" in fleet.log
@@ -87,6 +87,6 @@ async def test_registration_follows_the_servers_of_a_script() -> None:
         await fleet.start(first)
 
         (fleet.folder / "stop").touch()
-        await until(lambda: not fleet.records)
+        await wait_until(lambda: not fleet.records)
         (fleet.folder / "stop").unlink()
-        await until(lambda: fleet.serving == [second])
+        await wait_until(lambda: fleet.serving == [second])

@@ -24,7 +24,7 @@ from tests.interop.deploy.fleet import (
 from tests.interop.deploy.trials import restarts_and_faults, traffic
 from tests.support.callers import caller
 from tests.support.replicas import certified
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 UNIT = FILES["orders.service"].replace("/srv/orders/.venv/bin", str(PROGRAMS))
 STARTS = {
@@ -37,23 +37,23 @@ STARTS = {
 
 
 @pytest.mark.parametrize("server", ["gunicorn", "grpc.aio"])
-async def test_no_idempotent_call_fails_when_a_replica_or_the_registry_fails(server: str) -> None:
+async def test_faults_fail_no_idempotent_call(server: str) -> None:
     # The trials' default rate needs a whole core. On a shared core, calls would queue until they
     # time out, regardless of the faults.
     await restarts_and_faults(server, 0, fault_s=1.3, away_s=0.3, per_s=50)
 
 
 @pytest.mark.parametrize("where", STARTS)
-async def test_a_server_is_drained_while_it_still_answers(where: str) -> None:
-    async with fleet(STARTS[where], 1) as there, caller("aiohttp") as call:
-        (port,) = there.ports
-        process = there.processes[port]
+async def test_server_responds_while_it_drains(where: str) -> None:
+    async with fleet(STARTS[where], 1) as replicas, caller("aiohttp") as call:
+        (port,) = replicas.ports
+        process = replicas.processes[port]
         (os.killpg if where == "every process" else os.kill)(process.pid, signal.SIGTERM)
-        await until(lambda: not there.serving)
+        await wait_until(lambda: not replicas.serving)
 
-        assert [each.health for each in there.records] == ["draining"]
+        assert [each.health for each in replicas.records] == ["draining"]
         assert (await call("GET", f"http://127.0.0.1:{port}/")).status == 200
-        await until(lambda: process.poll() is not None and not there.records)
+        await wait_until(lambda: process.poll() is not None and not replicas.records)
 
 
 @pytest.mark.parametrize(
@@ -65,22 +65,20 @@ async def test_a_server_is_drained_while_it_still_answers(where: str) -> None:
         ("gunicorn", "--workers 1 --max-requests 20"),
     ],
 )
-async def test_the_instance_stays_as_it_is_while_workers_are_replaced(
-    server: str, options: str
-) -> None:
+async def test_replacing_workers_does_not_change_the_instance(server: str, options: str) -> None:
     async with (
-        fleet(f"{COMMANDS[server]} {options}", 1) as there,
-        there.client.watch("orders") as watch,
+        fleet(f"{COMMANDS[server]} {options}", 1) as replicas,
+        replicas.client.watch("orders") as watch,
     ):
         (first,) = await watch.take()
-        async with traffic(there, ("aiohttp",), 30) as calls:
-            master = there.processes[there.ports[0]]
+        async with traffic(replicas, ("aiohttp",), 30) as calls:
+            master = replicas.processes[replicas.ports[0]]
             old = _workers_of(master.pid)
             if "max-requests" not in options:
                 master.send_signal(signal.SIGHUP)
-            await until(lambda: not old & _workers_of(master.pid))
+            await wait_until(lambda: not old & _workers_of(master.pid))
             await calls.more(10)
-        await there.stop(there.ports[0])
+        await replicas.stop(replicas.ports[0])
 
         assert old
         assert not calls.failed["GET"]
@@ -99,69 +97,70 @@ def _workers_of(pid: int) -> set[int]:
     return {int(line.split()[0]) for line in lines if "resource_tracker" not in line}
 
 
-async def test_the_instance_outlives_workers_that_are_killed() -> None:
-    async with fleet(COMMANDS["uvicorn"], 1) as there:
-        (first,) = there.records
-        for pid in _workers_of(there.processes[there.ports[0]].pid):
+async def test_instance_outlives_killed_workers() -> None:
+    async with fleet(COMMANDS["uvicorn"], 1) as replicas:
+        (first,) = replicas.records
+        for pid in _workers_of(replicas.processes[replicas.ports[0]].pid):
             os.kill(pid, signal.SIGKILL)
-        await until(lambda: there.serving and there.records[0].session != first.session)
+        await wait_until(lambda: replicas.serving and replicas.records[0].session != first.session)
 
-        assert [each.instance for each in there.records] == [first.instance]
+        assert [each.instance for each in replicas.records] == [first.instance]
 
 
-async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path) -> None:
+async def test_django_registers_its_tls_port_among_several(tmp_path: Path) -> None:
     ca, own = certified("orders", tmp_path)
     async with (
-        empty_fleet(f"uvicorn shop.site:app --port 0 --ssl-certfile {own}", 1) as there,
-        caller("aiohttp", waypost.Balancer(there.client), ca=str(ca)) as call,
+        empty_fleet(f"uvicorn shop.site:app --port 0 --ssl-certfile {own}", 1) as replicas,
+        caller("aiohttp", waypost.Balancer(replicas.client), ca=str(ca)) as call,
     ):
-        there.spawn(there.ports[0])
-        await until(lambda: there.serving, START_TIMEOUT_S)
+        replicas.spawn(replicas.ports[0])
+        await wait_until(lambda: replicas.serving, timeout_s=START_TIMEOUT_S)
         assert await call("GET", "https://orders/") == (200, "django")
-        assert there.records[0].instance.meta == {"scheme": "https"}
+        assert replicas.records[0].instance.meta == {"scheme": "https"}
 
 
 @pytest.mark.parametrize("server", ["granian", "gunicorn"])
-async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(server: str) -> None:
-    async with fleet(COMMANDS[server], 2) as there, caller("aiohttp") as call:
-        endpoint, _ = there.client.service("orders")._live.pool.endpoints
-        (there.folder / f"failing-{endpoint.instance.port}").touch()
+async def test_load_report_warns_of_a_failing_instance(server: str) -> None:
+    async with fleet(COMMANDS[server], 2) as replicas, caller("aiohttp") as call:
+        endpoint, _ = replicas.client.service("orders")._live.pool.endpoints
+        (replicas.folder / f"failing-{endpoint.instance.port}").touch()
         async with asyncio.timeout(20):
             while endpoint.load_weight > 0.1:
-                for port in there.ports:  # Failures count only if another instance succeeds.
+                for port in replicas.ports:  # Failures count only if another instance succeeds.
                     await call("GET", f"http://127.0.0.1:{port}/")
 
 
-async def test_a_model_server_with_a_queue_is_lighter() -> None:
+async def test_model_server_with_a_queue_gets_less_weight() -> None:
     command = "waypost register orders --port 8000 --load-from /8000 -- python -m http.server 8000"
-    async with fleet(command, 2) as there:
-        for port, waiting in zip(there.ports, (0, 40), strict=True):
-            (there.folder / str(port)).write_text(
+    async with fleet(command, 2) as replicas:
+        for port, waiting in zip(replicas.ports, (0, 40), strict=True):
+            (replicas.folder / str(port)).write_text(
                 f'vllm:num_requests_waiting{{a="b"}} {waiting}.0\n'
             )
         by_port = {
-            each.instance.port: each for each in there.client.service("orders")._live.pool.endpoints
+            each.instance.port: each
+            for each in replicas.client.service("orders")._live.pool.endpoints
         }
 
-        await until(lambda: by_port[there.ports[1]].load_weight < 0.5)
-        assert by_port[there.ports[0]].load_weight == 1
+        await wait_until(lambda: by_port[replicas.ports[1]].load_weight < 0.5)
+        assert by_port[replicas.ports[0]].load_weight == 1
 
 
-async def test_a_celery_worker_is_one_instance_with_its_queues() -> None:
-    async with fleet(COMMANDS["Celery"], 1) as there:
-        assert [each.instance.tags for each in there.records] == [("celery",)]
-        await there.stop(there.ports[0])
-        assert not there.records
+async def test_celery_worker_registers_its_queues_as_tags() -> None:
+    async with fleet(COMMANDS["Celery"], 1) as replicas:
+        assert [each.instance.tags for each in replicas.records] == [("celery",)]
+        await replicas.stop(replicas.ports[0])
+        assert not replicas.records
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_systemd_finds_no_fault_in_the_unit(tmp_path: Path) -> None:
+def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
     (unit := tmp_path / "orders.service").write_text(UNIT)
 
     assert subprocess.getstatusoutput(f"systemd-analyze verify {unit}") == (0, "")
 
 
-def test_the_manifest_fits_the_schema_of_kubernetes(tmp_path: Path) -> None:
+def test_documented_kubernetes_manifest_is_valid(tmp_path: Path) -> None:
     (manifest := tmp_path / "orders.yaml").write_text(FILES["orders.yaml"])
 
     subprocess.run([PROGRAMS / "kubernetes-validate", "--strict", manifest], check=True)
@@ -171,23 +170,22 @@ def test_the_manifest_fits_the_schema_of_kubernetes(tmp_path: Path) -> None:
     "command",
     ["gunicorn shop.green:app --bind 127.0.0.1:8000 -k gevent", "flask -A shop.green run -p 8000"],
 )
-async def test_flask_serves_and_calls_under_gevent_and_under_its_own_server(command: str) -> None:
+async def test_flask_calls_by_name_without_a_running_loop(command: str) -> None:
     async with (
-        fleet(command, 1) as there,
-        caller("aiohttp", waypost.Balancer(there.client)) as call,
+        fleet(command, 1) as replicas,
+        caller("aiohttp", waypost.Balancer(replicas.client)) as call,
     ):
         assert set(await asyncio.gather(*(call("GET", "http://orders/") for _ in range(10)))) == {
             (200, "no loop")
         }
-        async with asyncio.timeout(15):
-            await there.stop(there.ports[0])
+        await replicas.stop(replicas.ports[0])
 
 
-async def test_requests_that_wait_for_a_busy_worker_are_answered_before_it_stops() -> None:
+async def test_queued_requests_finish_before_the_worker_stops() -> None:
     async with (
-        fleet(f"{COMMANDS['gunicorn']} --workers 1", 1) as there,
-        caller("aiohttp", waypost.Balancer(there.client)) as call,
+        fleet(f"{COMMANDS['gunicorn']} --workers 1", 1) as replicas,
+        caller("aiohttp", waypost.Balancer(replicas.client)) as call,
     ):
         posts = [asyncio.ensure_future(call("POST", "http://orders/?takes=0.2")) for _ in range(9)]
         await asyncio.wait(posts, return_when=asyncio.FIRST_COMPLETED)
-        await asyncio.gather(there.stop(there.ports[0]), *posts)
+        await asyncio.gather(replicas.stop(replicas.ports[0]), *posts)

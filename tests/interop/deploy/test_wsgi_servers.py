@@ -16,7 +16,7 @@ from tests.interop.deploy import posts
 from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet, fleet
 from tests.support.callers import caller
 from tests.support.ports import free_ports
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 from waypost.integrations._inbound import gunicorn_workers
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
@@ -70,25 +70,25 @@ pidbox.gPidbox.start = lambda *args: (time.sleep(1), start(*args), time.sleep(0.
 """Delays a Celery 5.7 gevent worker, so that its broker can fail before its control step starts."""
 
 
-def healths(there: Fleet) -> list[str]:
-    return [record.health for record in there.records]
+def healths(replicas: Fleet) -> list[str]:
+    return [record.health for record in replicas.records]
 
 
-async def run_to_end(there: Fleet) -> int:
-    there.spawn(port := there.ports[0])
-    await until(lambda: there.processes[port].poll() is not None, START_TIMEOUT_S)
-    return there.processes[port].returncode
+async def run_to_end(replicas: Fleet) -> int:
+    replicas.spawn(port := replicas.ports[0])
+    await wait_until(lambda: replicas.processes[port].poll() is not None, timeout_s=START_TIMEOUT_S)
+    return replicas.processes[port].returncode
 
 
 @pytest.mark.parametrize("when", ["early", "late", "connected"])
 async def test_client_works_whenever_gevent_patches(when: str) -> None:
-    async with empty_fleet(f"python -m shop.greenlets {when}", 1) as there:
-        running = asyncio.create_task(run_to_end(there))
-        await until(lambda: there.records or running.done(), START_TIMEOUT_S)
-        await there.client.drain("orders", there.records[0].instance.id)
+    async with empty_fleet(f"python -m shop.greenlets {when}", 1) as replicas:
+        running = asyncio.create_task(run_to_end(replicas))
+        await wait_until(lambda: replicas.records or running.done(), timeout_s=START_TIMEOUT_S)
+        await replicas.client.drain("orders", replicas.records[0].instance.id)
 
         assert await running == 0
-        assert "Traceback" not in there.log
+        assert "Traceback" not in replicas.log
 
 
 @pytest.mark.parametrize(
@@ -120,35 +120,35 @@ def test_eventlet_is_refused(before: str, after: str) -> None:
     ids=["uwsgi", "uwsgi lazy-apps", "uwsgi without master", "waitress", "gevent"],
 )
 async def test_running_request_finishes_after_the_drain(command: str) -> None:
-    async with fleet(command, 1) as there, caller("aiohttp") as call:
-        (port,) = there.ports
+    async with fleet(command, 1) as replicas, caller("aiohttp") as call:
+        (port,) = replicas.ports
         response = asyncio.ensure_future(call("GET", f"http://127.0.0.1:{port}/hold"))
-        await until((there.folder / "holding").exists)
-        async with there.client.watch("orders") as watch:
+        await wait_until((replicas.folder / "holding").exists)
+        async with replicas.client.watch("orders") as watch:
             await watch.ready()
-            stopping = asyncio.create_task(there.stop(port))
+            stopping = asyncio.create_task(replicas.stop(port))
             seen = [await anext(watch) for _ in range(3)]
-        (there.folder / "holding").unlink()
+        (replicas.folder / "holding").unlink()
 
         assert [change.kind for change in seen] == ["up", "changed", "down"]
         assert seen[1].record.health == "draining"
         assert await response == (200, "0")
         await stopping
-        assert ("stopped by its own handler" in there.log) == ("gevent" in command)
+        assert ("stopped by its own handler" in replicas.log) == ("gevent" in command)
 
 
 async def test_factory_that_is_called_repeatedly_has_one_instance_per_name() -> None:
     async with (
-        empty_fleet("waitress-serve --listen 127.0.0.1:8000 factory:app", 1) as there,
-        there.client.watch("orders") as orders,
-        there.client.watch("billing") as billing,
+        empty_fleet("waitress-serve --listen 127.0.0.1:8000 factory:app", 1) as replicas,
+        replicas.client.watch("orders") as orders,
+        replicas.client.watch("billing") as billing,
     ):
-        (there.folder / "factory.py").write_text(FACTORY)
-        await there.start(*there.ports)
-        await until(lambda: there.client.service("billing").instances)
-        await there.stop(there.ports[0])
+        (replicas.folder / "factory.py").write_text(FACTORY)
+        await replicas.start(*replicas.ports)
+        await wait_until(lambda: replicas.client.service("billing").instances)
+        await replicas.stop(replicas.ports[0])
 
-        assert there.log.count("INFO:waypost.integrations:Waypost registered") == 2
+        assert replicas.log.count("INFO:waypost.integrations:Waypost registered") == 2
         for watch in (orders, billing):
             seen = [await anext(watch) for _ in range(3)]
             assert [change.kind for change in seen] == ["up", "changed", "down"]
@@ -157,39 +157,39 @@ async def test_factory_that_is_called_repeatedly_has_one_instance_per_name() -> 
 
 @pytest.mark.parametrize("when", ["importing", "joining"])
 async def test_gunicorn_worker_that_is_stopped_while_it_boots_does_not_register(when: str) -> None:
-    async with empty_fleet("gunicorn booting:app -b 127.0.0.1:8000 -c python:shop", 1) as there:
-        (there.folder / "booting.py").write_text(STOPPED_WHILE_BOOTING)
-        there.environment["WHEN"] = when
+    async with empty_fleet("gunicorn booting:app -b 127.0.0.1:8000 -c python:shop", 1) as replicas:
+        (replicas.folder / "booting.py").write_text(STOPPED_WHILE_BOOTING)
+        replicas.environment["WHEN"] = when
 
-        assert await run_to_end(there) == 0
-        assert "Waypost registered" not in there.log
+        assert await run_to_end(replicas) == 0
+        assert "Waypost registered" not in replicas.log
 
 
 async def test_gunicorn_with_a_script_name_registers() -> None:
-    async with empty_fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop", 1) as there:
-        there.environment["SCRIPT_NAME"] = "/shop"
+    async with empty_fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop", 1) as replicas:
+        replicas.environment["SCRIPT_NAME"] = "/shop"
 
-        await there.start(*there.ports)
+        await replicas.start(*replicas.ports)
 
 
 async def test_uwsgi_workers_open_their_own_client() -> None:
-    async with fleet(f"{UWSGI} --master --processes 2", 1) as there, caller("aiohttp") as call:
-        assert await call("GET", f"http://127.0.0.1:{there.ports[0]}/") == (200, "1")
+    async with fleet(f"{UWSGI} --master --processes 2", 1) as replicas, caller("aiohttp") as call:
+        assert await call("GET", f"http://127.0.0.1:{replicas.ports[0]}/") == (200, "1")
 
 
 async def test_uwsgi_forks_safely_while_the_client_thread_holds_the_gil() -> None:
     async with empty_fleet(
         "uwsgi --module busy:app --http-socket 127.0.0.1:8000 --master", 1
-    ) as there:
-        (there.folder / "busy.py").write_text(BUSY_CLIENT_THREAD)
-        await there.start(*there.ports)
+    ) as replicas:
+        (replicas.folder / "busy.py").write_text(BUSY_CLIENT_THREAD)
+        await replicas.start(*replicas.ports)
 
 
 async def test_uwsgi_is_not_drained_while_it_replaces_its_workers() -> None:
     command = f"{UWSGI} --master --lazy-apps --touch-workers-reload wsgi.py"
-    async with fleet(command, 1) as there, there.client.watch("orders") as watch:
+    async with fleet(command, 1) as replicas, replicas.client.watch("orders") as watch:
         (first,) = await watch.take()
-        os.utime(there.folder / "wsgi.py", (0, time.time() + 60))
+        os.utime(replicas.folder / "wsgi.py", (0, time.time() + 60))
         async for change in watch:
             assert change.record.health == "passing"
             if change.record.session != first.record.session:
@@ -204,9 +204,9 @@ async def test_uwsgi_is_not_drained_while_it_replaces_its_workers() -> None:
     ],
 )
 async def test_uwsgi_configuration_that_cannot_work_is_refused(options: str, fix: str) -> None:
-    async with empty_fleet(f"uwsgi --module wsgi:app {options}", 1) as there:
-        assert await run_to_end(there) == 1
-        assert fix in there.log
+    async with empty_fleet(f"uwsgi --module wsgi:app {options}", 1) as replicas:
+        assert await run_to_end(replicas) == 1
+        assert fix in replicas.log
 
 
 async def test_documented_uwsgi_command_loses_no_post() -> None:
@@ -234,30 +234,30 @@ waypost.wsgi.registered(print, "orders", port=int(os.environ["PORT"]))
 while len(looks) < 3:
     time.sleep(0.01)
 """
-    async with empty_fleet(shlex.join(["python", "-c", script]), 1) as there:
-        assert await run_to_end(there) == 0
-        assert "not registered" not in there.log
+    async with empty_fleet(shlex.join(["python", "-c", script]), 1) as replicas:
+        assert await run_to_end(replicas) == 0
+        assert "not registered" not in replicas.log
 
 
 async def test_gunicorn_is_critical_while_its_workers_hang_after_a_reload() -> None:
-    async with fleet("gunicorn shop.caller:app --bind 127.0.0.1:8000", 1) as there:
-        (there.folder / "stuck").touch()
-        there.processes[there.ports[0]].send_signal(signal.SIGHUP)
-        await until(lambda: healths(there) == ["critical"], START_TIMEOUT_S)
-        assert there.records[0].why == "gunicorn has no working worker"
+    async with fleet("gunicorn shop.caller:app --bind 127.0.0.1:8000", 1) as replicas:
+        (replicas.folder / "stuck").touch()
+        replicas.processes[replicas.ports[0]].send_signal(signal.SIGHUP)
+        await wait_until(lambda: healths(replicas) == ["critical"], timeout_s=START_TIMEOUT_S)
+        assert replicas.records[0].why == "gunicorn has no working worker"
 
-        (there.folder / "stuck").unlink()
-        await until(lambda: healths(there) == ["passing"])
+        (replicas.folder / "stuck").unlink()
+        await wait_until(lambda: healths(replicas) == ["passing"])
 
 
 async def test_preloading_gunicorn_is_critical_while_its_worker_is_stopped() -> None:
-    async with fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop --preload", 1) as there:
-        worker = int(subprocess.getoutput(f"pgrep -P {there.processes[there.ports[0]].pid}"))
+    async with fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop --preload", 1) as replicas:
+        worker = int(subprocess.getoutput(f"pgrep -P {replicas.processes[replicas.ports[0]].pid}"))
         os.kill(worker, signal.SIGSTOP)
-        await until(lambda: healths(there) == ["critical"], START_TIMEOUT_S)
+        await wait_until(lambda: healths(replicas) == ["critical"], timeout_s=START_TIMEOUT_S)
 
         os.kill(worker, signal.SIGCONT)
-        await until(lambda: healths(there) == ["passing"])
+        await wait_until(lambda: healths(replicas) == ["passing"])
 
 
 @pytest.mark.parametrize(
@@ -286,18 +286,22 @@ def test_only_a_crash_loop_makes_loaded_workers_unable(
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 async def test_celery_worker_is_critical_without_its_broker(pool: str) -> None:
     (port,) = free_ports(1)
-    async with empty_fleet(f"{COMMANDS['Celery']} --without-mingle --pool {pool}", 1) as there:
-        there.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
-        with (there.folder / "worker.py").open("a") as worker:
+    async with empty_fleet(f"{COMMANDS['Celery']} --without-mingle --pool {pool}", 1) as replicas:
+        replicas.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
+        with (replicas.folder / "worker.py").open("a") as worker:
             worker.write(SLOW_CELERY_START)
-        there.spawn(there.ports[0])
+        replicas.spawn(replicas.ports[0])
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         for _ in range(2):
-            with subprocess.Popen(command, cwd=there.folder, stdout=subprocess.DEVNULL) as broker:
+            with subprocess.Popen(
+                command, cwd=replicas.folder, stdout=subprocess.DEVNULL
+            ) as broker:
                 try:
-                    await until(lambda: healths(there) == ["passing"], START_TIMEOUT_S)
+                    await wait_until(
+                        lambda: healths(replicas) == ["passing"], timeout_s=START_TIMEOUT_S
+                    )
                 finally:
                     broker.kill()
-            await until(lambda: healths(there) == ["critical"])
+            await wait_until(lambda: healths(replicas) == ["critical"])
 
-        assert "firewall" not in there.log
+        assert "firewall" not in replicas.log

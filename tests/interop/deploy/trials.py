@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, Fleet, fleet
 from tests.support.callers import CALLERS, Call, Response, caller
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 SERVERS = ("uvicorn", "granian", "gunicorn", "hypercorn", "grpc.aio")
 GRPC_CALLERS = ("grpc", "grpc.aio")
@@ -24,7 +24,7 @@ MCP_SERVER = "uvicorn shop.tools:app --port 8000"
 
 
 class Traffic:
-    """Calls at a steady rate, whether or not earlier ones are answered.  A fifth are POSTs."""
+    """Makes calls at a steady rate, without waiting for responses. A fifth are POSTs."""
 
     def __init__(self) -> None:
         self.failed: dict[str, list[str]] = {"GET": [], "POST": []}
@@ -52,28 +52,31 @@ class Traffic:
 
     async def more(self, count: int) -> None:
         enough = len(self.responses) + count
-        await until(lambda: len(self.responses) >= enough)
+        await wait_until(lambda: len(self.responses) >= enough)
 
 
 @asynccontextmanager
-async def traffic(there: Fleet, names: tuple[str, ...], per_s: float) -> AsyncIterator[Traffic]:
+async def traffic(replicas: Fleet, names: tuple[str, ...], per_s: float) -> AsyncIterator[Traffic]:
     async with AsyncExitStack() as stack:
         calls: dict[str, Call] = {}
-        for name in names:  # each has a client of its own, and so must learn of each fault itself
+        # Each library has its own client, so each must detect every fault.
+        for name in names:
             if name == "celery":
-                calls[name] = await stack.enter_async_context(_task_sender(there))
+                calls[name] = await stack.enter_async_context(_task_sender(replicas))
                 continue
-            client = await stack.enter_async_context(waypost.connect(there.address, cache_dir=None))
+            client = await stack.enter_async_context(
+                waypost.connect(replicas.address, cache_dir=None)
+            )
             balancer = waypost.Balancer(client, idempotent=["/shop/GET"])
             make = _grpc_caller if "grpc" in name else caller
             calls[name] = await stack.enter_async_context(make(name, balancer))
-        made = Traffic()
-        task = asyncio.create_task(made.run(calls, per_s))
+        calls_made = Traffic()
+        task = asyncio.create_task(calls_made.run(calls, per_s))
         try:
-            await made.more(20)
-            yield made
+            await calls_made.more(20)
+            yield calls_made
         finally:
-            made.is_over = True
+            calls_made.is_over = True
             await task
 
 
@@ -94,18 +97,18 @@ async def _grpc_caller(name: str, balancer: waypost.Balancer) -> AsyncIterator[C
 
 
 @asynccontextmanager
-async def _task_sender(there: Fleet) -> AsyncIterator[Call]:
+async def _task_sender(replicas: Fleet) -> AsyncIterator[Call]:
     from celery import Celery
 
     async def call(*_: object) -> Response:
         order = f"task-{next(numbers)}"
         await asyncio.to_thread(app.send_task, "buy", [order])
-        await until(lambda: f"{order}\n" in posts.read_text())
+        await wait_until(lambda: f"{order}\n" in posts.read_text())
         return Response(200, order)
 
     numbers = itertools.count()
-    (posts := there.folder / "posts").touch()
-    with Celery(broker=there.environment["CELERY_BROKER_URL"]) as app:
+    (posts := replicas.folder / "posts").touch()
+    with Celery(broker=replicas.environment["CELERY_BROKER_URL"]) as app:
         yield call
 
 
@@ -113,45 +116,45 @@ async def restarts_and_faults(
     server: str, restarts: int, fault_s: float, away_s: float, per_s: float = 200
 ) -> str:
     names = GRPC_CALLERS if server == "grpc.aio" else CALLERS
-    async with fleet(COMMANDS[server]) as there:
+    async with fleet(COMMANDS[server]) as replicas:
         began = time.monotonic()
-        async with traffic(there, names, per_s) as calls:
+        async with traffic(replicas, names, per_s) as calls:
             for number in range(restarts):
-                port = there.ports[number % 3]
-                await there.stop(port)
-                await there.start(port)
-                assert sorted(there.serving) == sorted(there.ports)
+                port = replicas.ports[number % 3]
+                await replicas.stop(port)
+                await replicas.start(port)
+                assert sorted(replicas.serving) == sorted(replicas.ports)
                 if number % 20 == 19:
                     print(f"{server}: {number + 1} restarts", flush=True)
             assert calls.failed == {"GET": [], "POST": []}, calls.failed
-            await _faults(there, fault_s, away_s)
+            await _faults(replicas, fault_s, away_s)
         assert not calls.failed["GET"], calls.failed["GET"][:10]
-        assert not there.posted_twice()
+        assert not replicas.posted_twice()
     count, seconds = len(calls.responses), time.monotonic() - began
-    return (
-        f"{count:,} answers in {seconds:.0f} s; the faults failed {len(calls.failed['POST'])} POSTs"
-    )
+    failed = len(calls.failed["POST"])
+    return f"{count:,} responses in {seconds:.0f} s; the faults failed {failed} POSTs"
 
 
-async def _faults(there: Fleet, fault_s: float, away_s: float) -> None:
-    killed, hung, failing = there.ports
-    there.kill(killed)
-    await there.start(killed)
-    there.signal_all(hung, signal.SIGSTOP)
+async def _faults(replicas: Fleet, fault_s: float, away_s: float) -> None:
+    """Kill, pause and fail one replica each, then stop the registry, for the options durations."""
+    killed, hung, failing = replicas.ports
+    replicas.kill(killed)
+    await replicas.start(killed)
+    replicas.signal_all(hung, signal.SIGSTOP)
     await asyncio.sleep(fault_s)
-    there.signal_all(hung, signal.SIGCONT)
-    (flag := there.folder / f"failing-{failing}").touch()
+    replicas.signal_all(hung, signal.SIGCONT)
+    (flag := replicas.folder / f"failing-{failing}").touch()
     await asyncio.sleep(fault_s)
     flag.unlink()
-    there.kill(there.registry_port)
+    replicas.kill(replicas.registry_port)
     await asyncio.sleep(away_s)
-    there.spawn(there.registry_port)
-    await until(lambda: there.client.service("orders").source == "follower")
+    replicas.spawn(replicas.registry_port)
+    await wait_until(lambda: replicas.client.service("orders").source == "follower")
     await asyncio.sleep(min(away_s, fault_s))
 
 
 async def mcp_kills(kills: int, mode: str = "auto") -> str:
-    """Twenty calls of a read-only tool at a time, and beside them some of one that is not."""
+    """Kill replicas during concurrent calls of a read-only tool and of a tool that writes."""
     from mcp import Client, MCPError
 
     responses: list[str] = []
@@ -168,18 +171,18 @@ async def mcp_kills(kills: int, mode: str = "auto") -> str:
             with suppress(MCPError):
                 await client.call_tool("buy", {"what": str(next(numbers))})
 
-    async with fleet(f"env STATELESS=1 {MCP_SERVER}") as there:
-        server = waypost.mcp.server("orders", waypost.Balancer(there.client))
+    async with fleet(f"env STATELESS=1 {MCP_SERVER}") as replicas:
+        server = waypost.mcp.server("orders", waypost.Balancer(replicas.client))
         async with Client(server, mode=mode) as client, asyncio.TaskGroup() as tasks:
             for work in [look] * 20 + [buy] * 5:
                 tasks.create_task(work())
             for number in range(kills):
-                port = there.ports[number % 3]
-                await until(lambda port=port: str(port) in responses[-5:])
-                there.kill(port)
-                await there.start(port)
+                port = replicas.ports[number % 3]
+                await wait_until(lambda port=port: str(port) in responses[-5:])
+                replicas.kill(port)
+                await replicas.start(port)
             is_over = True
-        assert not there.posted_twice()
+        assert not replicas.posted_twice()
     return f"{len(responses):,} calls through {kills} kills"
 
 
@@ -188,13 +191,13 @@ def main() -> None:
     parser.add_argument("servers", nargs="*", default=[*SERVERS, "mcp"], help=", ".join(SERVERS))
     parser.add_argument("--restarts", type=int, default=100, help="for mcp: kills")
     parser.add_argument("--away", type=float, default=60, help="seconds without the registry")
-    given = parser.parse_args()
+    options = parser.parse_args()
     logging.getLogger("waypost").setLevel(logging.ERROR)
-    for server in given.servers:
+    for server in options.servers:
         trial = (
-            mcp_kills(given.restarts)
+            mcp_kills(options.restarts)
             if server == "mcp"
-            else restarts_and_faults(server, given.restarts, 12, given.away)
+            else restarts_and_faults(server, options.restarts, 12, options.away)
         )
         print(
             f"{server}: no idempotent call failed, no other ran twice: {asyncio.run(trial)}",

@@ -5,15 +5,15 @@ import sys
 from pathlib import Path
 
 from tests.interop.dns.programs import HOSTS
-from tests.interop.lifecycle import SERVICE, Observations, live_through, usable
-from tests.interop.over_http import eventually
+from tests.interop.lifecycle import SERVICE, Observations, run_lifecycle, usable
 from tests.interop.port_53 import inside
+from tests.support.waiting import poll_until
 
 NAME = f"{SERVICE}.service.waypost"
 
 
-def found() -> set[str]:
-    """By getaddrinfo, which asks for both families at once."""
+def lookup() -> set[str]:
+    """Return the addresses from ``getaddrinfo``, which queries both address families."""
     try:
         return {str(each[4][0]) for each in socket.getaddrinfo(NAME, 80, type=socket.SOCK_STREAM)}
     except socket.gaierror as error:
@@ -22,29 +22,29 @@ def found() -> set[str]:
         return set()
 
 
-def sees(*hosts: str) -> None:
-    """Wait until it finds these alone."""
-    eventually(lambda: found() == set(hosts), lambda: f"{hosts}, not {found()}")
+def expect_hosts(*hosts: str) -> None:
+    """Wait until the name resolves to exactly these hosts."""
+    poll_until(lambda: lookup() == set(hosts), lambda: f"{hosts}, not {lookup()}")
 
 
 def main(directory: Path) -> None:
     with inside(directory) as cluster:
-        sees()
+        expect_hosts()
 
-        def are_found(observed: Observations) -> None:
-            sees(*(HOSTS[each] for each in usable(observed)))
+        def expect(observed: Observations) -> None:
+            expect_hosts(*(HOSTS[each] for each in usable(observed)))
 
-        places = {each: {"host": host} for each, host in HOSTS.items()}
-        live_through(cluster.api, places, are_found, cluster.kill_the_leader)
+        fields = {each: {"host": host} for each, host in HOSTS.items()}
+        run_lifecycle(cluster.api, fields, expect, cluster.kill_the_leader)
 
         left = [HOSTS[each] for each in ("ill", "drained", "gone", "late")]
         cluster.api.register(SERVICE, "six", host="::1")
-        sees(*left, "::1")
+        expect_hosts(*left, "::1")
         many = [f"127.1.0.{number}" for number in range(60)]
         for host in many:
             cluster.api.register(SERVICE, host, host=host)
-        sees(*left, "::1", *many)  # by TCP
-    print("found, followed, and gone")
+        expect_hosts(*left, "::1", *many)  # This answer needs TCP.
+    print("passed")
 
 
 if __name__ == "__main__":

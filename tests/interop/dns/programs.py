@@ -10,16 +10,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tests.interop.lifecycle import FATES, SERVICE
-from tests.interop.program import LOOKS_EVERY_S, Program, installed
+from tests.interop.lifecycle import INSTANCE_IDS, SERVICE
+from tests.support.clients.program import SHUTDOWN_POLL_S, Program
+from tests.support.downloads import installed
 from tests.support.ports import free_ports
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
-HOSTS = {fate: f"127.0.0.{at}" for at, fate in enumerate(FATES, 2)}
-"""Where each instance is."""
+HOSTS = {instance_id: f"127.0.0.{at}" for at, instance_id in enumerate(INSTANCE_IDS, 2)}
+"""The address of each instance of the lifecycle scenario."""
 
 
 class Registry:
@@ -63,20 +64,22 @@ class Registry:
 
 
 class Backends:
-    """Servers that say where they are; a context manager."""
+    """A context manager that runs HTTP servers, which respond with their own address."""
 
-    def __init__(self, *places: tuple[str, int]) -> None:
-        """Unless told otherwise, one on each of ``HOSTS``, at one ``port``."""
-        if not places:
+    def __init__(self, *addresses: tuple[str, int]) -> None:
+        """By default, run one server on each of ``HOSTS``, all on the same ``port``."""
+        if not addresses:
             (port,) = free_ports(1)
-            places = tuple((host, port) for host in HOSTS.values())
-        self._places = places
-        self.port = places[0][1]
+            addresses = tuple((host, port) for host in HOSTS.values())
+        self._addresses = addresses
+        self.port = addresses[0][1]
 
     def __enter__(self) -> Self:
-        self._servers = [ThreadingHTTPServer(place, _Here) for place in self._places]
+        self._servers = [
+            ThreadingHTTPServer(address, _AddressHandler) for address in self._addresses
+        ]
         self._threads = [
-            threading.Thread(target=each.serve_forever, args=(LOOKS_EVERY_S,))
+            threading.Thread(target=each.serve_forever, args=(SHUTDOWN_POLL_S,))
             for each in self._servers
         ]
         for thread in self._threads:
@@ -95,7 +98,7 @@ class Backends:
             server.server_close()
 
 
-class _Here(BaseHTTPRequestHandler):
+class _AddressHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         host, port = self.server.server_address[:2]
         body = f"{host} {port}".encode()
@@ -109,35 +112,35 @@ class _Here(BaseHTTPRequestHandler):
 
 
 class Proxy(Program):
-    """A proxy of others that finds its backends by DNS."""
+    """A third-party proxy that finds its backends through DNS."""
 
     def __init__(self, directory: Path, command: list[str], port: int) -> None:
         super().__init__(directory, command)
         self._port = port
 
     def seen(self) -> set[str]:
-        """The hosts of the backends that it calls now, out of a few requests."""
+        """Send a few requests, and return the hosts of the backends that served them."""
         return {host for host, _ in self.calls(16)}
 
     def calls(self, count: int) -> Counter[tuple[str, int]]:
-        """How often it calls each backend in so many requests; none if one of them fails."""
+        """Count the requests that each backend serves. The result is empty if one fails."""
         found = Counter(self._get() for _ in range(count))
         if None in found:
             return Counter()
-        places = {each: each.split() for each in found if each is not None}
-        return Counter({(host, int(port)): found[each] for each, (host, port) in places.items()})
+        addresses = {each: each.split() for each in found if each is not None}
+        return Counter({(host, int(port)): found[each] for each, (host, port) in addresses.items()})
 
     def _get(self) -> str | None:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=20)
         try:
             connection.request("GET", "/")
-            answer = connection.getresponse()
-            return answer.read().decode() if answer.status == 200 else None
+            response = connection.getresponse()
+            return response.read().decode() if response.status == 200 else None
         finally:
             connection.close()
 
     def is_ready(self) -> bool:
-        """Whether it listens."""
+        """Return True once the proxy accepts requests."""
         try:
             self._get()
         except OSError:
@@ -199,17 +202,17 @@ listen web
 
 
 def dig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
-    """What dig prints of the answers, a line each."""
+    """Return the answer records that dig prints."""
     return _lookup(installed("dig", "bind9-dnsutils"), port, at, *words)
 
 
 def kdig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
-    """What kdig prints of the answers, a line each."""
+    """Return the answer records that kdig prints."""
     return _lookup(installed("kdig", "knot-dnsutils"), port, at, *words)
 
 
 def code(port: str, *words: str) -> str:
-    """The code of the answer, by dig."""
+    """Return the response code that dig prints."""
     command = [installed("dig", "bind9-dnsutils"), "@127.0.0.1", "-p", port, "+tries=1", *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
     found = re.search(r"status: (\w+)", done.stdout)

@@ -7,15 +7,15 @@ from pathlib import Path
 
 from tests.interop.dns.programs import Registry, dig
 from tests.interop.dns.sid import current
-from tests.interop.over_http import eventually
-from tests.interop.program import Program
+from tests.support.clients.program import Program
 from tests.support.paths import ROOT
+from tests.support.waiting import poll_until
 from waypost._server.api.dns.settings import DnsSettings
 
 PAGE = ROOT / "docs/reference/apis/dns.md"
 SETTINGS = Path("/etc/systemd")
 STATE = Path("/run/systemd/resolve")
-NOBODY = 65534
+UNPRIVILEGED_UID = 65534
 PROGRAM = ("systemd-resolved", "usr/lib/systemd/systemd-resolved")
 SETUP = f"""
 ip link set lo up
@@ -25,22 +25,21 @@ ip link set outside up
 ip link set inside up
 mount -t tmpfs tmpfs /run
 mkdir -p {SETTINGS} {STATE}
-chown {NOBODY} {STATE}
+chown {UNPRIVILEGED_UID} {STATE}
 mount -t tmpfs tmpfs {SETTINGS}
 """
-"""It asks nobody before there is a way out."""
+"""systemd-resolved sends no query unless an interface besides loopback is up."""
 
 
 class Resolved(Program):
-    """It writes its files once it listens."""
+    """systemd-resolved, which writes its files once it listens."""
 
     def is_ready(self) -> bool:
-        """Whether it listens."""
         return (STATE / "stub-resolv.conf").exists()
 
 
 def main(directory: Path) -> None:
-    """Find a service of the registry, and a name that another server has."""
+    """Resolve one name through the registry, and one through another DNS server."""
     subprocess.run(["sh", "-ec", SETUP], check=True)
     found = re.search(r"# systemd-resolved, [^\n]*: (/\S+)\n(.*?)\n\n", PAGE.read_text(), re.DOTALL)
     assert found is not None
@@ -51,19 +50,19 @@ def main(directory: Path) -> None:
         place.parent.mkdir()
         place.write_text(found[2].replace("127.0.0.1:8600", registry.dns))
         (SETTINGS / "resolved.conf").write_text(f"[Resolve]\nDNS={other.dns}\nDNSSEC=no\n")
-        able = "+net_bind_service,+net_raw,+dac_read_search"
-        as_nobody = [
-            *("setpriv", f"--reuid={NOBODY}", "--clear-groups"),
-            *(f"--inh-caps={able}", f"--ambient-caps={able}"),
+        capabilities = "+net_bind_service,+net_raw,+dac_read_search"
+        unprivileged = [
+            *("setpriv", f"--reuid={UNPRIVILEGED_UID}", "--clear-groups"),
+            *(f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}"),
         ]
         resolved = current(*PROGRAM)
-        with Resolved(directory, [*as_nobody, *resolved]) as program:
+        with Resolved(directory, [*unprivileged, *resolved]) as program:
             names = ("orders.service.waypost", "web.service.elsewhere")
-            eventually(
+            poll_until(
                 lambda: dig("53", *names, at="127.0.0.53") == ["127.1.0.1", "127.1.0.2"],
                 program.log,
             )
-    print("both found")
+    print("passed")
 
 
 if __name__ == "__main__":

@@ -8,14 +8,14 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
-from tests.interop.cached import cached
+from tests.support.downloads import cached
 
 _SOURCE = "http://deb.debian.org/debian sid main"
 _KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
 def current(package: str, program: str) -> list[str]:
-    """The command that runs a package's program."""
+    """Return the command that runs a package's program."""
     place = cached((package, _SOURCE), partial(_fetch, package))
     (loader,) = place.glob("usr/lib/*-linux-gnu*/ld-linux*")
     libraries = f"{loader.parent}:{loader.parent}/systemd"
@@ -23,7 +23,7 @@ def current(package: str, program: str) -> list[str]:
 
 
 def _fetch(package: str, place: Path) -> None:
-    """Unpack it and all that it depends on; nothing is installed, and apt's own state is left."""
+    """Unpack a package and its dependencies, without changing the system's apt state."""
     apt = place / "apt"
     for each in ("state/lists/partial", "cache/archives/partial"):
         (apt / each).mkdir(parents=True)

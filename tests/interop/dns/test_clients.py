@@ -10,7 +10,7 @@ import pytest
 
 from tests.interop.dns.programs import Registry, dig, kdig
 from tests.interop.lifecycle import SERVICE
-from tests.interop.program import installed
+from tests.support.downloads import installed
 
 NAME = f"{SERVICE}.service.waypost"
 
@@ -37,7 +37,7 @@ def test_answer_too_long_for_udp_is_served_over_tcp(
     assert len(set(srv)) == 60
 
 
-def test_kdig_asks_much_over_one_connection_and_gets_each_answer(registry: Registry) -> None:
+def test_kdig_reuses_one_tcp_connection(registry: Registry) -> None:
     registry.register("one", "127.0.0.2")
 
     names = [NAME.upper(), "waypost", "7f000002.addr.consul", NAME]
@@ -46,7 +46,7 @@ def test_kdig_asks_much_over_one_connection_and_gets_each_answer(registry: Regis
     assert answers.count("127.0.0.2") == 3
 
 
-def test_a_spoofing_proof_case_comes_back_as_it_was_sent(registry: Registry) -> None:
+def test_answer_keeps_the_case_of_the_question(registry: Registry) -> None:
     registry.register("one", "127.0.0.2")
 
     # kdig refuses an answer whose question differs from its own, case included.

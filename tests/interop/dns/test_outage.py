@@ -10,20 +10,20 @@ import pytest
 
 from tests.interop.dns.programs import Backends, Proxy, Registry
 from tests.interop.dns.sid import current
-from tests.interop.over_http import eventually
-from tests.interop.program import installed
+from tests.support.downloads import installed
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
+from tests.support.waiting import poll_until
 
 PAGE = ROOT / "docs/reference/apis/dns.md"
 SERVICE = "orders"
 WEIGHTS = (1, 2, 5)
 OUTAGE_S = 120.0
-"""Four times as long as HAProxy holds what it knows, unless told otherwise."""
+"""Four times as long as HAProxy retains an answer by default."""
 
 
 def documented(proxy: str) -> str:
-    """The configuration that the page gives for it."""
+    """Return the documented configuration of a proxy."""
     found = re.search(rf"\*\*{proxy}\*\*.*?```\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert found is not None
     return found[1]
@@ -74,19 +74,18 @@ access_log off; {" ".join(f"{each}_temp_path {directory};" for each in folders)}
 
 
 def shares_in(calls: Counter[tuple[str, int]], of: int) -> Counter[tuple[str, int]]:
-    """The shares of the calls that each backend got, in whole parts ``of`` so many."""
+    """Scale the call counts so that they add up to about ``of``, and round them."""
     return Counter({place: round(of * count / calls.total()) for place, count in calls.items()})
 
 
-# It takes two minutes, and that is what is tested.
 @pytest.mark.timeout(400)
-def test_haproxy_and_nginx_serve_through_two_minutes_without_a_registry(tmp_path: Path) -> None:
+def test_proxies_keep_serving_through_a_two_minute_outage(tmp_path: Path) -> None:
     shares = Counter(
         {("127.0.0.1", port): weight for port, weight in zip(free_ports(3), WEIGHTS, strict=True)}
     )
 
-    def sees(proxy: Proxy, these: Counter[tuple[str, int]]) -> bool:
-        return shares_in(proxy.calls(80), these.total()) == these
+    def has_shares(proxy: Proxy, expected: Counter[tuple[str, int]]) -> bool:
+        return shares_in(proxy.calls(80), expected.total()) == expected
 
     with contextlib.ExitStack() as proxies, Backends(*shares):
         with Registry() as registry:
@@ -95,16 +94,16 @@ def test_haproxy_and_nginx_serve_through_two_minutes_without_a_registry(tmp_path
             haproxy = proxies.enter_context(haproxy_of(tmp_path / "haproxy", registry.dns))
             nginx = proxies.enter_context(nginx_of(tmp_path / "nginx", registry.dns))
             for proxy in (haproxy, nginx):
-                eventually(lambda proxy=proxy: sees(proxy, shares), proxy.log)
+                poll_until(lambda proxy=proxy: has_shares(proxy, shares), proxy.log)
 
         began = time.monotonic()
         while time.monotonic() < began + OUTAGE_S:
             for proxy in (haproxy, nginx):
-                assert sees(proxy, shares), proxy.log()
-            time.sleep(0.5)
+                assert has_shares(proxy, shares), proxy.log()
+            time.sleep(0.5)  # This paces the load.
 
         with Registry(dns_port=int(registry.port)) as registry:
             (place, *_) = shares
             registry.register("o-0", *place, SERVICE)
             for proxy in (haproxy, nginx):
-                eventually(lambda proxy=proxy: sees(proxy, Counter([place])), proxy.log)
+                poll_until(lambda proxy=proxy: has_shares(proxy, Counter([place])), proxy.log)

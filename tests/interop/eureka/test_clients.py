@@ -10,73 +10,73 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from tests.interop.eureka.programs import (
+from tests.interop.rest_client import Api
+from tests.support.clients.eureka.programs import (
     Client,
     java_client,
     js_client,
     python_client,
     servers,
 )
-from tests.interop.over_http import Api, eventually
-from tests.interop.prometheus.program import Scraped
+from tests.support.clients.prometheus import Scraped
 from tests.support.odd_instances import INSTANCES
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 
 Start = Callable[..., Client]
 CLIENTS: dict[str, Start] = {"py": python_client, "js": js_client, "java": java_client}
 
 
-def sees(client: Client, app: str, expected: dict[str, str]) -> None:
-    """Wait until it does."""
-    eventually(
+def expect_instances(client: Client, app: str, expected: dict[str, str]) -> None:
+    """Wait until the client's cache has exactly these instances and statuses."""
+    poll_until(
         lambda: client.see(app) == expected,
         lambda: f"{expected}, not {client.see(app)}\n{client.log()}",
     )
 
 
-def health_is(api: Api, service: str, instance_id: str, expected: str) -> None:
-    eventually(
+def expect_health(api: Api, service: str, instance_id: str, expected: str) -> None:
+    poll_until(
         lambda: api.instances(service).get(instance_id, {}).get("health") == expected,
         lambda: api.instances(service),
     )
 
 
-# It is slow: they ask once a second.
 @pytest.mark.parametrize("kind", CLIENTS)
-def test_a_client_registers_and_sees_what_comes_fails_drains_and_goes(
+def test_client_registers_and_follows_changes(
     cluster: ClusterProcesses, api: Api, tmp_path: Path, kind: str
 ) -> None:
     api.register("billing", "b-1", port=9001, zone="z")
     start = CLIENTS[kind]
     with start(tmp_path / "client", servers(cluster), "shop", "shop-host", "9000") as client:
-        sees(client, "billing", {"b-1": "UP"})
-        health_is(api, "shop", "shop-host", "passing")
+        expect_instances(client, "billing", {"b-1": "UP"})
+        expect_health(api, "shop", "shop-host", "passing")
         shop = api.instances("shop")["shop-host"]
         assert (shop["host"], shop["port"]) == ("127.0.0.1", 9000)
-        sees(client, "SHOP", {"shop-host": "UP"})
+        expect_instances(client, "SHOP", {"shop-host": "UP"})
 
         api.register("billing", "b-2", port=9002)
-        sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP", "b-2": "UP"})
         api.set_health("billing", "b-1", "critical")
-        sees(client, "billing", {"b-1": "DOWN", "b-2": "UP"})
+        expect_instances(client, "billing", {"b-1": "DOWN", "b-2": "UP"})
         api.set_health("billing", "b-1", "warning")
-        sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP", "b-2": "UP"})
         api.set_health("billing", "b-2", "draining")
-        sees(client, "billing", {"b-1": "UP", "b-2": "OUT_OF_SERVICE"})
+        expect_instances(client, "billing", {"b-1": "UP", "b-2": "OUT_OF_SERVICE"})
         api.deregister("billing", "b-2")
-        sees(client, "billing", {"b-1": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP"})
         api.register("billing", "b-2", port=9002)
-        sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP", "b-2": "UP"})
 
-        api.deregister("shop", "shop-host")  # it hears of it by its next heartbeat
-        health_is(api, "shop", "shop-host", "passing")
+        api.deregister("shop", "shop-host")  # The next heartbeat makes it register again.
+        expect_health(api, "shop", "shop-host", "passing")
 
         client.leave()
-        eventually(lambda: api.instances("shop") == {})
+        poll_until(lambda: api.instances("shop") == {})
 
 
-# It is slow: two leases, of all at once.
-def test_a_client_keeps_its_registration_and_sees_more_while_the_leader_dies(
+# The clients share one test, because each must outlast two leases.
+def test_registrations_survive_the_loss_of_the_leader(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     leader = asyncio.run(cluster.leader())
@@ -91,19 +91,19 @@ def test_a_client_keeps_its_registration_and_sees_more_while_the_leader_dies(
         }
         incarnations: dict[str, str] = {}
         for app, client in clients.items():
-            sees(client, "billing", {"b-1": "UP"})
-            health_is(api, app, "shop-host", "passing")
+            expect_instances(client, "billing", {"b-1": "UP"})
+            expect_health(api, app, "shop-host", "passing")
             incarnations[app] = api.instances(app)["shop-host"]["incarnation"]
-        # The Python client can lose its server well only when it has caught up with all services.
+        # The Python client fails over correctly only after it has fetched all services.
         for client in clients.values():
             for app in clients:
-                sees(client, app, {"shop-host": "UP"})
+                expect_instances(client, app, {"shop-host": "UP"})
 
         leader.kill()
         api.register("billing", "b-2", port=9002)
         for client in clients.values():
-            sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
-        deadline = time.monotonic() + 8  # two leases
+            expect_instances(client, "billing", {"b-1": "UP", "b-2": "UP"})
+        deadline = time.monotonic() + 8  # Two leases must elapse.
         while time.monotonic() < deadline:
             for app, client in clients.items():
                 shop = api.instances(app).get("shop-host", {})
@@ -115,25 +115,25 @@ def test_a_client_keeps_its_registration_and_sees_more_while_the_leader_dies(
         # Kill only one client, because three that fall silent together would pause the eviction.
         app, client = next(iter(clients.items()))
         client.process.kill()
-        eventually(lambda: api.instances(app) == {})
+        poll_until(lambda: api.instances(app) == {})
 
 
 @pytest.mark.prove
-def test_an_override_by_the_python_client_holds_until_it_is_removed(
+def test_status_override_lasts_until_it_is_removed(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     with python_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
-        health_is(api, "shop", "s-1", "passing")
+        expect_health(api, "shop", "s-1", "passing")
 
         client.command("status OUT_OF_SERVICE")
-        health_is(api, "shop", "s-1", "draining")
-        sees(client, "shop", {"s-1": "OUT_OF_SERVICE"})
+        expect_health(api, "shop", "s-1", "draining")
+        expect_instances(client, "shop", {"s-1": "OUT_OF_SERVICE"})
         client.command("status UP")
-        health_is(api, "shop", "s-1", "passing")
+        expect_health(api, "shop", "s-1", "passing")
         client.command("status DOWN")
-        health_is(api, "shop", "s-1", "critical")
+        expect_health(api, "shop", "s-1", "critical")
         client.command("no-status")
-        health_is(api, "shop", "s-1", "passing")  # it registered, as its heartbeat was told to
+        expect_health(api, "shop", "s-1", "passing")  # A rejected heartbeat made it register.
 
 
 @pytest.mark.prove
@@ -143,7 +143,7 @@ def test_only_an_operators_status_override_outlives_a_restart(
     urls = servers(cluster)
     for run, status in enumerate(("UP", "UP", "OUT_OF_SERVICE")):
         with python_client(tmp_path / f"client-{run}", urls, "shop", "s-1", "9000") as client:
-            sees(client, "shop", {"s-1": status})
+            expect_instances(client, "shop", {"s-1": status})
             if run == 0:
                 client.command("status OUT_OF_SERVICE")
             else:
@@ -152,32 +152,32 @@ def test_only_an_operators_status_override_outlives_a_restart(
                 with httpx.Client(transport=transport) as operator:
                     url = f"{urls.split(',')[0].rstrip('/')}/apps/SHOP/s-1/status"
                     operator.put(url, params={"value": "OUT_OF_SERVICE"}).raise_for_status()
-            health_is(api, "shop", "s-1", "draining")
+            expect_health(api, "shop", "s-1", "draining")
             client.leave()
-            eventually(lambda: api.instances("shop") == {})
+            poll_until(lambda: api.instances("shop") == {})
 
 
-def test_the_java_client_says_how_it_is_and_keeps_to_deltas(
+def test_java_client_reports_status_and_fetches_deltas(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     with java_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
-        health_is(api, "shop", "s-1", "passing")
-        sees(client, "shop", {"s-1": "UP"})
+        expect_health(api, "shop", "s-1", "passing")
+        expect_instances(client, "shop", {"s-1": "UP"})
         for output, health in (
             ("DOWN", "critical"),
             ("OUT_OF_SERVICE", "draining"),
             ("UP", "passing"),
         ):
-            client.command(f"say {output}")
-            health_is(api, "shop", "s-1", health)
-            sees(client, "shop", {"s-1": output})
-        whole = client.log().count("Getting all instance registry info")
+            client.command(f"report {output}")
+            expect_health(api, "shop", "s-1", health)
+            expect_instances(client, "shop", {"s-1": output})
+        full_fetches = client.log().count("Getting all instance registry info")
         api.register("billing", "b-1")
-        sees(client, "billing", {"b-1": "UP"})
-        assert client.log().count("Getting all instance registry info") == whole
+        expect_instances(client, "billing", {"b-1": "UP"})
+        assert client.log().count("Getting all instance registry info") == full_fetches
 
 
-def test_a_call_by_the_python_client_reaches_a_provider_of_another_api(
+def test_python_client_calls_a_rest_provider(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     with Scraped() as provider:
@@ -186,17 +186,17 @@ def test_a_call_by_the_python_client_reaches_a_provider_of_another_api(
             assert client.command("call billing") == "orders_served 42\n"
 
 
-def test_the_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_path: Path) -> None:
+def test_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_path: Path) -> None:
     arguments = servers(cluster), "shop", "shop-host", "9000", "delta"
     with js_client(tmp_path / "client", *arguments) as client:
-        sees(client, "SHOP", {"shop-host": "UP"})
+        expect_instances(client, "SHOP", {"shop-host": "UP"})
 
         api.register("billing", "b-1")
-        sees(client, "billing", {"b-1": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP"})
         api.set_health("billing", "b-1", "critical")
-        sees(client, "billing", {"b-1": "DOWN"})
+        expect_instances(client, "billing", {"b-1": "DOWN"})
         api.deregister("billing", "b-1")
-        sees(client, "billing", {})
+        expect_instances(client, "billing", {})
 
 
 @pytest.mark.prove
@@ -208,4 +208,4 @@ def test_java_client_reads_a_registry_with_odd_instances(
     api.register("billing", "b-1")
 
     with java_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
-        sees(client, "billing", {"b-1": "UP"})
+        expect_instances(client, "billing", {"b-1": "UP"})

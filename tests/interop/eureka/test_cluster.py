@@ -9,9 +9,10 @@ from typing import Any
 import httpx2
 import pytest
 
-from tests.interop.over_http import Api, eventually
+from tests.interop.rest_client import Api
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
+from tests.support.waiting import poll_until
 
 ONE = "apps/SHOP/s-1"
 BODY: dict[str, Any] = {
@@ -38,13 +39,13 @@ class EurekaClient:
         self._client.close()
 
     def __call__(self, node: NodeProcess, method: str, path: str, body: Any = None) -> int:
-        """The status of the answer."""
+        """Send a request, and return the status code."""
         url = f"http://{node.http}/eureka/{path}"
         content = None if body is None else json.dumps(body)
         return self._client.request(method, url, content=content).status_code
 
     def status(self, node: NodeProcess) -> list[str]:
-        """Of the instance, and by an override."""
+        """Return the instance's status and its overridden status."""
         response = self._client.get(f"http://{node.http}/eureka/{ONE}")
         found = response.json()["instance"] if response.status_code == 200 else {}
         return [found.get("status", ""), found.get("overriddenstatus", "")]
@@ -57,17 +58,17 @@ def send_request() -> Iterator[EurekaClient]:
     request.close()
 
 
-def test_an_override_holds_at_every_node_and_without_the_leader(
+def test_status_override_is_shared_and_survives_the_leader(
     cluster: ClusterProcesses, api: Api, send_request: EurekaClient
 ) -> None:
     nodes = list(cluster.nodes.values())
     for first, second, third in itertools.permutations(nodes):
         assert send_request(first, "POST", "apps/SHOP", BODY) == 204
-        eventually(lambda node=second: send_request(node, "PUT", ONE) == 200)  # type: ignore[misc]
+        poll_until(lambda node=second: send_request(node, "PUT", ONE) == 200)
         assert send_request(second, "PUT", f"{ONE}/status?value=DOWN") == 200
-        assert send_request(third, "POST", "apps/SHOP", BODY) == 204  # at once, wherever
+        assert send_request(third, "POST", "apps/SHOP", BODY) == 204  # No delay is needed.
         for node in nodes:
-            eventually(lambda node=node: send_request.status(node) == ["DOWN", "DOWN"])  # type: ignore[misc]
+            poll_until(lambda node=node: send_request.status(node) == ["DOWN", "DOWN"])
         assert send_request(first, "DELETE", ONE) == 200
 
     assert send_request(nodes[0], "POST", "apps/SHOP", BODY) == 204
@@ -75,7 +76,7 @@ def test_an_override_holds_at_every_node_and_without_the_leader(
     leader = asyncio.run(cluster.leader())
     leader.kill()
     for node in (node for node in nodes if node is not leader):
-        eventually(lambda node=node: send_request(node, "PUT", ONE) == 200)  # type: ignore[misc]
-        eventually(lambda node=node: send_request(node, "POST", "apps/SHOP", BODY) == 204)  # type: ignore[misc]
+        poll_until(lambda node=node: send_request(node, "PUT", ONE) == 200)
+        poll_until(lambda node=node: send_request(node, "POST", "apps/SHOP", BODY) == 204)
         assert send_request.status(node) == ["OUT_OF_SERVICE", "OUT_OF_SERVICE"]
     assert api.instances("shop")["s-1"]["health"] == "draining"

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import redis
 
-from tests.interop.cached import from_pypi
 from tests.interop.deploy.fleet import Fleet, empty_fleet
 from tests.interop.libraries.pages import Page
-from tests.interop.program import Program
+from tests.support.clients.program import Program
+from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import guard_environment
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 PAGE = Page("databases.md")
 _CONSOLE = """
@@ -66,7 +66,7 @@ def write(timeout=30):
             self._run(fleet, f"pg_basebackup -D {port} {source} -R -c fast --no-sync")
         await fleet.start(port)
         is_ready = [self.programs / "pg_isready", "-qh", "127.0.0.1", "-p", str(port)]
-        await until(lambda: subprocess.call(is_ready) == 0)
+        await wait_until(lambda: subprocess.call(is_ready) == 0)
 
     def promote(self, fleet: Fleet, port: int) -> None:
         self._run(fleet, f"pg_ctl promote -D {port}")
@@ -119,15 +119,16 @@ def consumer(database: Any, fleet: Fleet) -> Iterator[Any]:
         fleet.folder / "consumer",
         [sys.executable, "-c", code + database.write + _CONSOLE],
         env=environment | guard_environment(*database.packages),
-        talks=True,
+        is_interactive=True,
     ) as program:
         yield lambda line: asyncio.to_thread(program.command, line)
 
 
-async def wait_for(evaluate: Any, line: str, expected: object) -> None:
-    async with asyncio.timeout(60):
-        while await evaluate(line) != expected:
-            await asyncio.sleep(0.05)
+async def expect_value(evaluate: Any, line: str, expected: object) -> None:
+    async def has_value() -> bool:
+        return await evaluate(line) == expected
+
+    await wait_until(has_value, f"{line} is {expected}")
 
 
 @pytest.mark.timeout(600)
@@ -138,10 +139,10 @@ async def test_client_follows_a_failover_to_a_new_server(database: Any) -> None:
         with consumer(database, fleet) as evaluate:
             assert await evaluate("write()") == primary
             await database.start(fleet, replica, primary)
-            await wait_for(evaluate, "len(servers.instances)", 2)
+            await expect_value(evaluate, "len(servers.instances)", 2)
 
             fleet.kill(primary)
-            await wait_for(evaluate, "write(0.5)", database.no_primary)
+            await expect_value(evaluate, "write(0.5)", database.no_primary)
             database.promote(fleet, replica)
 
             assert await evaluate("write()") == replica
@@ -157,7 +158,7 @@ async def test_new_process_follows_a_failover_without_the_registry(database: Any
         await database.start(fleet, replica, primary)
         with consumer(database, fleet) as evaluate:
             assert await evaluate("write()") == primary
-            await until(lambda: any(fleet.folder.glob(".cache/**/*.msgpack")))
+            await wait_until(lambda: any(fleet.folder.glob(".cache/**/*.msgpack")))
 
         fleet.kill(fleet.registry_port)
         with consumer(database, fleet) as evaluate:
@@ -165,7 +166,7 @@ async def test_new_process_follows_a_failover_without_the_registry(database: Any
             assert await evaluate("servers.source") == "disk"
 
             fleet.kill(primary)
-            await wait_for(evaluate, "write(0.5)", database.no_primary)
+            await expect_value(evaluate, "write(0.5)", database.no_primary)
             database.promote(fleet, replica)
 
             assert await evaluate("write()") == replica

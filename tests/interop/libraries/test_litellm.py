@@ -13,14 +13,14 @@ import httpx2
 import openai
 import pytest
 
-from tests.interop.cached import from_conda, from_pypi
 from tests.interop.deploy.fleet import START_TIMEOUT_S, Fleet, fleet
 from tests.interop.deploy.llama import server_command, write_model
 from tests.interop.libraries.pages import Page
-from tests.interop.program import Program
+from tests.support.clients.program import Program
+from tests.support.downloads import from_conda, from_pypi
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.ports import free_ports
-from tests.unit.integrations.replicas import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)  # The first test installs the programs.
 PAGE = Page("litellm.md")
@@ -112,7 +112,9 @@ async def test_proxy_follows_a_replaced_server(server: str, packages: Path) -> N
         folder = servers.folder / "proxy"
         command = command.replace("litellm.yaml", str(servers.folder / "litellm.yaml"))
         with Program(folder, command.split(), env=environment(servers, packages)) as proxy:
-            await until(lambda: "Uvicorn running" in proxy.whole_log(), START_TIMEOUT_S)
+            await wait_until(
+                lambda: "Uvicorn running" in proxy.whole_log(), timeout_s=START_TIMEOUT_S
+            )
             stream = await client.chat.completions.create(**request, stream=True)
             assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == TEXT
 

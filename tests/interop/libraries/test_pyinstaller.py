@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.interop.cached import from_pypi
 from tests.interop.libraries.pages import ROOT
+from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import allow_downloads, guard_environment
 
 pytestmark = pytest.mark.timeout(900)

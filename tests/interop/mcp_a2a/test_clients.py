@@ -3,18 +3,15 @@
 import asyncio
 import json
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from tests.interop.cached import cached
-from tests.interop.consul.programs import python_command
 from tests.interop.deploy.fleet import fleet
 from tests.interop.deploy.trials import MCP_SERVER
-from tests.interop.program import installed
+from tests.support.downloads import from_npm, installed, python_with
 from tests.support.mcp_replicas import AGENT_CARD, Scenario
 
-pytestmark = pytest.mark.timeout(400)  # the first run installs them
+pytestmark = pytest.mark.timeout(400)  # The first run installs the clients.
 
 LIGHTHOUSE = """
 import {ConformanceTester} from 'lighthouse/third-party/ard/ard.js';
@@ -62,16 +59,11 @@ for way in (["search", "--registry-url", url], ["navigate", url]):
 
 
 def run_js(package: str, program: str, argument: str) -> str:
-    def install(place: Path) -> None:
-        (place / "package.json").write_text('{"private": true}')
-        npm = [installed("npm", "npm"), "install", "--no-audit", "--ignore-scripts", "--silent"]
-        subprocess.run([*npm, package], cwd=place, check=True, timeout=300)
-
     command = [installed("node", "nodejs"), "--input-type=module", "-e", program, argument]
-    return subprocess.check_output(command, cwd=cached([package], install), text=True, timeout=60)
+    return subprocess.check_output(command, cwd=from_npm(package), text=True, timeout=60)
 
 
-async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
+async def test_manifests_pass_the_ard_conformance_checks(
     scenario: Scenario,
 ) -> None:
     await scenario.add()
@@ -89,21 +81,21 @@ async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
 
 
 @pytest.mark.parametrize("package", FROM_PYPI)
-async def test_a_client_from_pypi_finds_a_server(scenario: Scenario, package: str) -> None:
-    python, _ = await asyncio.to_thread(python_command, package, "")
+async def test_python_client_finds_a_server(scenario: Scenario, package: str) -> None:
+    python = await asyncio.to_thread(python_with, package)
     await scenario.add()
-    given = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"
+    prelude = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"
 
     output = await asyncio.to_thread(
-        subprocess.check_output, [python, "-c", given + FROM_PYPI[package]], text=True, timeout=60
+        subprocess.check_output, [python, "-c", prelude + FROM_PYPI[package]], text=True, timeout=60
     )
 
     assert sum("com.example/clock" in line for line in output.splitlines()) >= 2, output
 
 
-async def test_the_typescript_sdk_calls_a_listed_replica() -> None:
-    async with fleet(MCP_SERVER, 2) as there:
+async def test_typescript_sdk_calls_a_listed_replica() -> None:
+    async with fleet(MCP_SERVER, 2) as replicas:
         package = "@modelcontextprotocol/client@2.6.0"
-        ports = (await asyncio.to_thread(run_js, package, TYPESCRIPT_SDK, there.url)).split()
+        ports = (await asyncio.to_thread(run_js, package, TYPESCRIPT_SDK, replicas.url)).split()
 
-    assert ports in ([str(port)] * 4 for port in there.ports)
+    assert ports in ([str(port)] * 4 for port in replicas.ports)

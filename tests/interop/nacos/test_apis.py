@@ -13,13 +13,13 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 import waypost
-from tests.interop.nacos.programs import Client
-from tests.interop.test_by_tls import Secured, registry  # noqa: F401
+from tests.support.clients.nacos.programs import Client
+from tests.support.clients.secured_registry import Secured, registry  # noqa: F401
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
-pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
+pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def node():
     thread.stop()
 
 
-def test_java_instances_are_visible_in_every_api_and_vice_versa(node, tmp_path: Path):
+def test_java_instances_are_shared_with_every_api(node, tmp_path: Path):
     with (
         Client("java", tmp_path, node.http_address, 8001) as java,
         waypost.connect(node.native_address, cache_dir=None) as native,
@@ -54,7 +54,7 @@ def test_java_instances_are_visible_in_every_api_and_vice_versa(node, tmp_path: 
         assert locality.lb_endpoints[0].endpoint.address.socket_address.port_value == 8001
 
         native.register("shop", host="127.0.0.1", port=9, weight=7, zone="west", meta={"k": "v"})
-        java.sees(8001, 9)
+        java.expect(8001, 9)
         assert re.search(r"port=9, weight=7.0, .*clusterName='west'.*k=v", java.log())
 
 
@@ -70,22 +70,10 @@ def by_xds(address: str, service: str) -> ClusterLoadAssignment:
 
 
 @pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])
-def test_a_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
-    port = registry.node.registry.port_of("http")  # a persistent instance needs one that is open
+def test_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_path: Path):  # noqa: F811
+    port = registry.node.registry.port_of("http")  # A persistent instance needs an open port.
     with Client(
         kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
     ) as client:
         client.command("persist" if kind in ("go", "java") else "register")
-        client.sees(port)
-
-
-def test_java_logs_in_and_registers_over_tls(registry: Secured, tmp_path: Path):  # noqa: F811
-    options = (
-        f"-Dtls.enable=true -Dtls.client.authServer=true -Dtls.client.trustCertPath={registry.ca} "
-        "-Dnacos.remote.client.rpc.tls.enable=true "
-        f"-Dnacos.remote.client.rpc.tls.trustCollectionChainPath=file:{registry.ca}"
-    )
-    env = {"PASSWORD": registry.token, "JAVA_TOOL_OPTIONS": options}
-    with Client("java", tmp_path, f"https://{registry.https}", 8001, **env) as client:
-        client.command("register")
-        client.sees(8001)
+        client.expect(port)

@@ -1,6 +1,7 @@
 """Test the unmodified official Nacos clients against a three-node cluster."""
 
 import asyncio
+import signal
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -8,32 +9,33 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from tests.interop.nacos.programs import Client
-from tests.interop.over_http import Api, eventually
+from tests.interop.rest_client import Api
+from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
 from tests.support.process_cluster import ClusterProcesses, request
+from tests.support.waiting import poll_until
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.interop.nacos.names import read_name
 from waypost.errors import WaypostError
 
-pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
+pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 
 
 def servers(cluster: ClusterProcesses) -> str:
     return ",".join(node.http for node in cluster.running)
 
 
-def falls_ill_and_is_drained(api: Api, service: str, consumer: Client, stays: int, goes: int):
+def fail_and_drain(api: Api, service: str, consumer: Client, stays: int, goes: int):
     (instance,) = [key for key, one in api.instances(service).items() if one["port"] == goes]
     for health in ("critical", "draining"):
         api.set_health(service, instance, health)
-        consumer.sees(stays)
+        consumer.expect(stays)
         api.set_health(service, instance, "passing")
-        consumer.sees(stays, goes)
+        consumer.expect(stays, goes)
 
 
 def kill_the_leader_with_its_sessions(cluster: ClusterProcesses, api: Api, service: str) -> None:
-    """Return when the other nodes keep the very same registrations alive."""
+    """Kill the node with the most sessions as leader, and wait until the sessions have moved."""
 
     def incarnations() -> dict[str, int]:
         return {key: one["incarnation"] for key, one in api.instances(service).items()}
@@ -51,39 +53,39 @@ def kill_the_leader_with_its_sessions(cluster: ClusterProcesses, api: Api, servi
                 await request(leader.address, ClusterRequest("transfer", node.name))
 
     before = incarnations()
-    eventually(are_all_held)
+    poll_until(are_all_held)
     busiest = max(cluster.running, key=sessions)
     asyncio.run(let_lead(busiest))
     busiest.kill()
-    eventually(are_all_held, patience_s=60)
+    poll_until(are_all_held)
 
 
 @pytest.mark.parametrize("kind", ["python", "go", "java", "spring", "npm"])
-def test_a_client_follows_a_service_and_survives_the_leader(
+def test_client_follows_a_service_and_survives_the_leader(
     kind: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     one, other = (Client(kind, tmp_path, servers(cluster), port) for port in free_ports(2))
     with one, other:
         one.command("register")
         other.command("register")
-        one.sees(one.port, other.port, by="find")
-        one.sees(one.port, other.port)
-        falls_ill_and_is_drained(api, "shop", one, one.port, other.port)
+        one.expect(one.port, other.port, by="find")
+        one.expect(one.port, other.port)
+        fail_and_drain(api, "shop", one, one.port, other.port)
         other.command("leave")
-        one.sees(one.port)
+        one.expect(one.port)
         other.command("register")
-        one.sees(one.port, other.port)
+        one.expect(one.port, other.port)
 
         kill_the_leader_with_its_sessions(cluster, api, "shop")
         api.register("shop", "by-another-api", port=9, zone="west")
-        one.sees(one.port, other.port, 9)
-        other.sees(one.port, other.port, 9)
+        one.expect(one.port, other.port, 9)
+        other.expect(one.port, other.port, 9)
         other.process.kill()
-        one.sees(one.port, 9)
+        one.expect(one.port, 9)
 
 
 @pytest.mark.parametrize("end", ["kill", "stop"])
-def test_an_instance_outlives_its_node_by_15_s_if_its_client_finds_no_other(
+def test_instance_outlives_its_only_node_by_15_s(
     end: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     leader = asyncio.run(cluster.leader())
@@ -92,12 +94,12 @@ def test_an_instance_outlives_its_node_by_15_s_if_its_client_finds_no_other(
         began = time.monotonic()
         getattr(leader, end)()
 
-        eventually(lambda: not api.instances("shop"))
+        poll_until(lambda: not api.instances("shop"))
 
     assert time.monotonic() - began >= 15
 
 
-def test_a_client_keeps_its_instance_while_there_is_no_majority(
+def test_client_keeps_its_instance_without_a_quorum(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     last, *others = cluster.running
@@ -107,18 +109,18 @@ def test_a_client_keeps_its_instance_while_there_is_no_majority(
         for node in others:
             node.kill()
         url = f"http://{last.http}/api/v1/services/shop"
-        eventually(lambda: httpx2.get(url).json()["age_ms"] > 17_000, str, 60)  # Exceeds the lease.
+        poll_until(lambda: httpx2.get(url).json()["age_ms"] > 17_000)  # This exceeds the lease.
         others[0].begin()
         others[0].wait_ready()
 
         api.register("shop", "later", port=9)
-        client.sees(8001, 9)
-        eventually(lambda: api.instances("shop")[before["id"]]["revision"] > before["revision"])
+        client.expect(8001, 9)
+        poll_until(lambda: api.instances("shop")[before["id"]]["revision"] > before["revision"])
         assert api.instances("shop")[before["id"]]["incarnation"] == before["incarnation"]
 
 
 @pytest.mark.parametrize("mode", ["instance", "interface"])
-def test_dubbo_calls_the_providers_that_are_well_and_survives_the_leader(
+def test_dubbo_calls_healthy_providers_and_survives_the_leader(
     mode: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     service = "shop" if mode == "instance" else read_name("", "", "providers:Hello::").hashed
@@ -130,16 +132,16 @@ def test_dubbo_calls_the_providers_that_are_well_and_survives_the_leader(
             running.enter_context(client).command("see")
             return client
 
-        consumer = start(0)  # first, so that the mapping has to be pushed to it
+        consumer = start(0)  # It starts first, so the node must push the mapping to it.
         start(stays)
         leaving = start(goes)
-        consumer.sees(stays, goes)
-        leaving.process.terminate()
-        eventually(lambda: len(api.instances(service)) == 1)
-        consumer.sees(stays)
+        consumer.expect(stays, goes)
+        leaving.process.send_signal(signal.SIGTERM)
+        poll_until(lambda: len(api.instances(service)) == 1)
+        consumer.expect(stays)
         leaving.process.wait()
         start(goes)
-        consumer.sees(stays, goes)
+        consumer.expect(stays, goes)
 
         kill_the_leader_with_its_sessions(cluster, api, service)
-        falls_ill_and_is_drained(api, service, consumer, stays, goes)
+        fail_and_drain(api, service, consumer, stays, goes)

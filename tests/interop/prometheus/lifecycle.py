@@ -9,10 +9,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.interop.lifecycle import FATES, SERVICE, Observations, live_through, usable
-from tests.interop.over_http import eventually
+from tests.interop.lifecycle import INSTANCE_IDS, SERVICE, Observations, run_lifecycle, usable
 from tests.interop.port_53 import inside
-from tests.interop.prometheus.program import Prometheus, Scraped
+from tests.support.clients.prometheus import Prometheus, Scraped
+from tests.support.waiting import poll_until
 
 BY_HTTP = """
     relabel_configs:
@@ -37,27 +37,29 @@ def job(name: str, kind: str, source: str, then: str) -> str:
 def main(directory: Path) -> None:
     with inside(directory) as cluster, ExitStack() as stack:
         node = cluster.follower
-        ports = {fate: stack.enter_context(Scraped()).port for fate in FATES}
-        places = {each: {"port": port, "zone": "z1", "meta": META} for each, port in ports.items()}
-        # Where a port of that name is, it is scraped there.
-        places["well"] |= {"port": 9, "ports": {"metrics": ports["well"]}}
+        ports = {instance_id: stack.enter_context(Scraped()).port for instance_id in INSTANCE_IDS}
+        fields = {each: {"port": port, "zone": "z1", "meta": META} for each, port in ports.items()}
+        # A port named "metrics" takes precedence over the main port.
+        fields["well"] |= {"port": 9, "ports": {"metrics": ports["well"]}}
         at = f"http://{node.http}"
-        all_of_it = f"{at}/prometheus/sd?service={SERVICE}"
+        sd_url = f"{at}/prometheus/sd?service={SERVICE}"
         nodes = ", ".join(f"'{each.http}'" for each in cluster.processes.nodes.values())
         jobs = [
-            job("all", "http", f"url: '{all_of_it}'", BY_HTTP),
-            job("fit", "http", f"url: '{all_of_it}&health=resolvable'", BY_HTTP),
+            job("all", "http", f"url: '{sd_url}'", BY_HTTP),
+            job("usable_only", "http", f"url: '{sd_url}&health=resolvable'", BY_HTTP),
             job("dns", "dns", f"names: ['_{SERVICE}._tcp.service.waypost']", BY_DNS),
             job("eureka", "eureka", f"server: '{at}/eureka'", BY_EUREKA),
             f"  - job_name: waypost\n    static_configs: [{{targets: [{nodes}]}}]\n",
         ]
         cluster.api.register("billing", "b-1", port=ports["well"])
         with Prometheus(directory / "prometheus", "".join(jobs)) as prometheus:
-            look = Looking(prometheus, ports)
-            live_through(cluster.api, places, look.sees, lambda: cluster.kill_the_leader(node.http))
-            look.labels_are_right()
+            discovery = Discovery(prometheus, ports)
+            run_lifecycle(
+                cluster.api, fields, discovery.expect, lambda: cluster.kill_the_leader(node.http)
+            )
+            discovery.check_labels()
             running = {each.http for each in cluster.processes.running}
-            eventually(
+            poll_until(
                 lambda: (
                     {
                         each
@@ -67,30 +69,30 @@ def main(directory: Path) -> None:
                     == running
                 )
             )
-    print("found, scraped, followed, and gone")
+    print("passed")
 
 
-class Looking:
-    """What it shows of an instance, by each way."""
+class Discovery:
+    """Checks the targets that each discovery mechanism gives Prometheus."""
 
     def __init__(self, prometheus: Prometheus, ports: dict[str, int]) -> None:
         self._prometheus = prometheus
         self._ports = ports
 
-    def sees(self, observed: Observations) -> None:
-        """Wait until each way shows these as they are."""
-        fit = dict.fromkeys(usable(observed), "up")
-        # By DNS there is one port: an instance's own, which nobody answers for this one.
+    def expect(self, observed: Observations) -> None:
+        """Wait until every mechanism shows exactly these instances."""
+        usable_only = dict.fromkeys(usable(observed), "up")
+        # An SRV record has only the main port, and the main port of "well" is closed.
         by_dns = {
             "9" if each == "well" else str(self._ports[each]): "down" if each == "well" else "up"
-            for each in fit
+            for each in usable_only
         }
         of_eureka = {each: STATUSES[health] for each, health in observed.items()}
-        self._until(lambda: self._prometheus.targets("all"), dict.fromkeys(observed, "up"))
-        self._until(lambda: self._shown("all", "waypost_id", "waypost_health"), observed)
-        self._until(lambda: self._prometheus.targets("fit"), fit)
-        self._until(lambda: self._prometheus.targets("dns"), by_dns)
-        self._until(
+        self._wait_for(lambda: self._prometheus.targets("all"), dict.fromkeys(observed, "up"))
+        self._wait_for(lambda: self._shown("all", "waypost_id", "waypost_health"), observed)
+        self._wait_for(lambda: self._prometheus.targets("usable_only"), usable_only)
+        self._wait_for(lambda: self._prometheus.targets("dns"), by_dns)
+        self._wait_for(
             lambda: {
                 each: status
                 for each, status in self._shown(
@@ -101,10 +103,10 @@ class Looking:
             of_eureka,
         )
 
-    def labels_are_right(self) -> None:
-        """What was scraped has the labels that were asked for, and what was not, no others."""
+    def check_labels(self) -> None:
+        """Check that samples have the relabeled labels, and none of the discovery labels."""
         query = 'orders_served{job="all"}'
-        eventually(lambda: len(self._prometheus.value(query)) == 4)
+        poll_until(lambda: len(self._prometheus.value(query)) == 4)
         for labels, value in self._prometheus.value(query):
             assert (labels["zone"], value) == ("z1", "42")
             assert not [name for name in labels if name.startswith("__meta")]
@@ -120,8 +122,8 @@ class Looking:
             for each in self._prometheus.discovered(job)
         }
 
-    def _until(self, shown: Callable[[], dict[str, str]], expected: dict[str, str]) -> None:
-        eventually(
+    def _wait_for(self, shown: Callable[[], dict[str, str]], expected: dict[str, str]) -> None:
+        poll_until(
             lambda: shown() == expected,
             lambda: f"{expected}, not {shown()}\n{self._prometheus.log()}",
         )

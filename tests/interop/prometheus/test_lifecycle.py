@@ -5,8 +5,7 @@ from pathlib import Path
 from tests.interop.port_53 import run_at_port_53
 
 
-# It is slow: Prometheus takes up what is new every five seconds.
 def test_prometheus_follows_by_http_sd_dns_sd_and_eureka_sd(tmp_path: Path) -> None:
     done = run_at_port_53("tests.interop.prometheus.lifecycle", tmp_path)
 
-    assert done == "found, scraped, followed, and gone\n"
+    assert done == "passed\n"

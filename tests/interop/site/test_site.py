@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
+from tests.support.paths import ROOT
 from tests.system.console.browser import chromium
-from tests.system.docs.runner import ROOT
 
 DOCS = ROOT / "docs"
 SITE = ROOT / "site"

@@ -4,10 +4,7 @@ import base64
 import json
 import os
 import shlex
-import shutil
 import subprocess
-import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -19,13 +16,15 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
-from tests.interop.cached import cached, from_conda
-from tests.interop.program import Program, installed
+from tests.support.clients.program import Program
+from tests.support.downloads import from_conda, installed, java_class_path
 from tests.support.ports import free_ports
+from tests.support.processes import WAYPOST
 
 HERE = Path(__file__).parent
 JAVA = ["java", "-Xmx300m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
-WAYPOST = [sys.executable, "-m", "waypost"]
+START_TIMEOUT_S = 180
+"""Kubernetes and the Java servers start slowly on a busy machine."""
 
 
 class Provider(NamedTuple):
@@ -64,24 +63,29 @@ class Server:
         raise NotImplementedError
 
     def resolve(self, service: str) -> list[int]:
-        """The ports that a consumer would call."""
+        """Return the ports that a consumer would call."""
         raise NotImplementedError
 
     def start(self) -> None:
         self.program = Program(self.directory, [*self.command(), *self.arguments]).__enter__()
-        deadline = time.monotonic() + 180
-        while time.monotonic() < deadline and self.program.process.poll() is None:
+
+        def responds() -> bool:
             with suppress(Exception):
-                return self.probe()
-            time.sleep(0.1)
-        self.program.end()
-        pytest.fail(f"it did not start: {self.program.log()}")
+                self.probe()
+                return True
+            return False
+
+        try:
+            self.program.process.expect(responds, "it responds", timeout_s=START_TIMEOUT_S)
+        except BaseException:
+            self.program.process.kill()
+            raise
 
     def probe(self) -> None:
         self.resolve("none")
 
     def kill(self) -> None:
-        self.program.end()
+        self.program.process.kill()
 
     def __enter__(self) -> Self:
         self.start()
@@ -167,15 +171,7 @@ class Eureka(Server):
     cache_ms = 500
 
     def command(self) -> list[str]:
-        source, pom = HERE / "EurekaServer.java", HERE / "pom.xml"
-
-        def install(place: Path) -> None:
-            shutil.copy(pom, place)
-            fetch = ["-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={place}"]
-            subprocess.run([installed("mvn", "maven"), *fetch], cwd=place, check=True)
-            subprocess.run(["javac", "-cp", f"{place}/*", "-d", place, source], check=True)
-
-        place = cached((pom.read_text(), source.read_text()), install)
+        class_path = java_class_path(HERE / "pom.xml", HERE / "EurekaServer.java")
         options = (
             f"--server.port={self.port} --server.address=127.0.0.1 "
             "--eureka.client.register-with-eureka=false --eureka.client.fetch-registry=false "
@@ -184,7 +180,7 @@ class Eureka(Server):
             f"--eureka.client.service-url.defaultZone=http://localhost:{self.port}/eureka/ "
             f"--eureka.server.response-cache-update-interval-ms={self.cache_ms}"
         )
-        return [*JAVA, "-cp", f"{place}/*:{place}", "undertest.EurekaServer", *options.split()]
+        return [*JAVA, "-cp", class_path, "undertest.EurekaServer", *options.split()]
 
     def register(self, provider: Provider) -> None:
         instance = {
@@ -213,7 +209,7 @@ class Eureka(Server):
 
 
 class Nacos(Server):
-    """No package registry has it.  ``$NACOS DIRECTORY PORT`` must start one."""
+    """No package registry has Nacos, so ``$NACOS DIRECTORY PORT`` must start one."""
 
     scheme = "nacos"
     keeps_data = False
@@ -250,7 +246,7 @@ class Nacos(Server):
 
 
 class NacosApi(Nacos):
-    """Waypost's own, so that the scheme is tested where there is no Nacos."""
+    """Waypost's Nacos API, which lets the backend be tested without a Nacos server."""
 
     def command(self) -> list[str]:
         return [*WAYPOST, *f"serve --port 0 --dns-port 0 --http-port {self.port}".split()]

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.over_http import eventually
 from tests.interop.sync.servers import Kubernetes, Provider, Waypost, run_sync, sync_of
+from tests.support.waiting import poll_until
 
 pytestmark = pytest.mark.timeout(300)
 CORE = "/api/v1/namespaces/default"
@@ -59,7 +59,7 @@ def test_services_resolve_to_their_main_port(cluster: Kubernetes, tmp_path: Path
     for number, (http, metrics) in enumerate(pairs):
         add_service(cluster, f"shop{number}", "shop", named(http=http, metrics=metrics))
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node) as sync:
-        eventually(lambda: all(node.resolve(f"shop{n}") for n in range(len(pairs))), sync.log)
+        poll_until(lambda: all(node.resolve(f"shop{n}") for n in range(len(pairs))), sync.log)
         for number, (http, metrics) in enumerate(pairs):
             (found,) = node.instances(f"shop{number}")
             assert (found["port"], found["ports"]) == (http, {"http": http, "metrics": metrics})
@@ -69,7 +69,7 @@ def test_ambiguous_service_is_skipped_until_fixed(cluster: Kubernetes, tmp_path:
     add_pod(cluster, "queue", 2)
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node, "--service", "queue") as sync:
         add_service(cluster, "queue", "queue", named(left=1000, right=2000))
-        eventually(lambda: "queue: The main port is ambiguous" in sync.log(), sync.log)
+        poll_until(lambda: "queue: The main port is ambiguous" in sync.log(), sync.log)
         assert node.resolve("queue") == []
         diff = run_sync(cluster, node, "diff", "--service", "queue")
         assert (diff.returncode, "ambiguous" in diff.stdout) == (5, True)
@@ -77,19 +77,19 @@ def test_ambiguous_service_is_skipped_until_fixed(cluster: Kubernetes, tmp_path:
         ports = [*named(left=1000), {"name": "right", "port": 2000, "appProtocol": "grpc"}]
         change = {"spec": {"ports": ports}}
         cluster.request("PATCH", f"{CORE}/services/queue", json=change, headers=MERGE)
-        eventually(lambda: node.resolve("queue") == [2000], sync.log)
+        poll_until(lambda: node.resolve("queue") == [2000], sync.log)
 
 
 def test_dual_stack_pod_is_one_instance(cluster: Kubernetes, tmp_path: Path) -> None:
     add_pod(cluster, "dual", 3)
     add_service(cluster, "dual", "dual", [{"port": 80}], ipFamilyPolicy="RequireDualStack")
     add_service(cluster, "six", "dual", [{"port": 80}], ipFamilies=["IPv6"])
-    eventually(lambda: cluster.resolve("dual") == [80, 80])
+    poll_until(lambda: cluster.resolve("dual") == [80, 80])
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node) as sync:
-        eventually(lambda: addresses(node, "six") == ["2001:db8::3 80"], sync.log)
-        eventually(lambda: addresses(node, "dual") == ["192.0.2.3 80"], sync.log)
+        poll_until(lambda: addresses(node, "six") == ["2001:db8::3 80"], sync.log)
+        poll_until(lambda: addresses(node, "dual") == ["192.0.2.3 80"], sync.log)
         add_pod(cluster, "dual", 4)
-        eventually(lambda: addresses(node, "dual") == ["192.0.2.3 80", "192.0.2.4 80"], sync.log)
+        poll_until(lambda: addresses(node, "dual") == ["192.0.2.3 80", "192.0.2.4 80"], sync.log)
 
 
 def test_pod_without_the_main_port_is_skipped(cluster: Kubernetes, tmp_path: Path) -> None:
@@ -98,15 +98,15 @@ def test_pod_without_the_main_port_is_skipped(cluster: Kubernetes, tmp_path: Pat
     ports = [{"name": "http", "port": 80, "targetPort": "web"}, *named(metrics=9090)]
     add_service(cluster, "mixed", "mixed", ports)
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node) as sync:
-        eventually(lambda: "The pod has no port 'http'" in sync.log(), sync.log)
-        eventually(lambda: addresses(node, "mixed") == ["192.0.2.5 8080"], sync.log)
+        poll_until(lambda: "The pod has no port 'http'" in sync.log(), sync.log)
+        poll_until(lambda: addresses(node, "mixed") == ["192.0.2.5 8080"], sync.log)
     cluster.request("DELETE", f"{CORE}/pods/mixed-6", params={"gracePeriodSeconds": 0})
 
 
 def test_copy_keeps_its_named_ports(cluster: Kubernetes, tmp_path: Path) -> None:
     with Waypost(tmp_path / "node") as node, sync_of(node, cluster) as sync:
         node.register(Provider("orders", 8080), ports={"metrics": 9090})
-        eventually(lambda: bool(cluster.resolve("orders")), sync.log)
+        poll_until(lambda: bool(cluster.resolve("orders")), sync.log)
         query = {"labelSelector": "kubernetes.io/service-name=orders"}
         (found,) = cluster.request("GET", cluster.SLICES, params=query)["items"]
         assert {port["name"]: port["port"] for port in found["ports"]} == {

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.interop.sync.servers import WAYPOST, Kubernetes
+from tests.interop.sync.servers import Kubernetes
+from tests.support.processes import WAYPOST
 from tests.support.secured import administer, allow, connection_string_for
+from tests.support.waiting import wait_until
 from tests.unit.server.agent.running import running
-from tests.unit.server.api.rest.world import until
 from waypost._client.admin import read_status
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
@@ -66,7 +67,7 @@ async def test_service_and_agent_outlive_three_rotations(tmp_path: Path) -> None
                     project()
                     tokens = catalog.identities.by_token_hash
                     newest = catalog.identities.by_name["orders@prod"].credentials[-1].sha256
-                    await until(lambda: newest not in tokens, 30)  # noqa: B023
+                    await wait_until(lambda: newest not in tokens)  # noqa: B023
                     assert list(catalog.records("orders")) == registered
                     assert (await agent.get("health/service/orders", token=reader)).json()
             assert "prod" in str(await trust("list"))

@@ -16,15 +16,15 @@ import consul
 import pytest
 
 import waypost
-from tests.interop.over_http import eventually
 from tests.interop.sync import servers as real
 from tests.interop.sync.servers import Provider, Server, Waypost, sync_of
+from tests.support.waiting import poll_until
 
 Resolve = Callable[[str], list[int]]
 
 
 class Backend(HTTPServer):
-    """An instance that answers with the name of its service."""
+    """An instance that responds with the name of its service."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -67,7 +67,7 @@ class Service(threading.Thread):
 
     def wait_until_listed(self, registries: tuple[Server, ...], *backends: Backend) -> None:
         ports = sorted(backend.server_port for backend in backends)
-        eventually(lambda: all(sorted(each.resolve(self.name)) == ports for each in registries))
+        poll_until(lambda: all(sorted(each.resolve(self.name)) == ports for each in registries))
 
     def move_provider(self, to: Server) -> None:
         old, self.backend = self.backend, Backend(self.name, to)
@@ -83,7 +83,7 @@ class Service(threading.Thread):
 
     def finish_calls(self) -> None:
         rounds = self.rounds
-        eventually(lambda: self.rounds >= rounds + 2)
+        poll_until(lambda: self.rounds >= rounds + 2)
 
 
 def move(services: list[Service], to: Server, clients: list[Resolve]) -> None:
@@ -97,9 +97,7 @@ def move(services: list[Service], to: Server, clients: list[Resolve]) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["Consul", "Eureka", "Nacos", "Zookeeper"])
-def test_thirty_services_move_in_and_back_without_a_failed_request(
-    kind: str, tmp_path: Path
-) -> None:
+def test_migration_and_rollback_fail_no_request(kind: str, tmp_path: Path) -> None:
     with (
         getattr(real, kind)(tmp_path / "old") as old,
         Waypost(tmp_path / "new") as new,

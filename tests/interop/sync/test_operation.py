@@ -10,19 +10,12 @@ from types import SimpleNamespace
 import httpx2
 import pytest
 
-from tests.interop.over_http import Api, eventually
+from tests.interop.rest_client import Api
 from tests.interop.sync import servers as real
-from tests.interop.sync.servers import (
-    WAYPOST,
-    Consul,
-    Etcd,
-    NacosApi,
-    Provider,
-    Waypost,
-    run_sync,
-    sync_of,
-)
+from tests.interop.sync.servers import Consul, Etcd, NacosApi, Provider, Waypost, run_sync, sync_of
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import WAYPOST
+from tests.support.waiting import poll_until
 from waypost._server.sync.backend import open_backend
 from waypost._server.sync.entries import BackendEntry, copy_of
 from waypost._server.sync.location import parse_location
@@ -37,7 +30,7 @@ def output_of(*command: object) -> str:
     ).stdout
 
 
-def test_one_node_runs_the_sync_and_another_takes_it_over(tmp_path: Path) -> None:
+def test_next_leader_takes_over_the_sync(tmp_path: Path) -> None:
     with Etcd(tmp_path / "etcd") as etcd:
         cluster = ClusterProcesses(tmp_path, "--sync", etcd.url)
         api = Api(cluster)
@@ -50,23 +43,23 @@ def test_one_node_runs_the_sync_and_another_takes_it_over(tmp_path: Path) -> Non
             cluster.start()
             etcd.register(Provider("old", 81))
             api.register("new", "one")
-            eventually(lambda: etcd.resolve("new") == [9] and len(api.instances("old")) == 1)
+            poll_until(lambda: etcd.resolve("new") == [9] and len(api.instances("old")) == 1)
             asyncio.run(cluster.leader()).kill()
             etcd.deregister(Provider("old", 81))
             api.deregister("new", "one")
-            eventually(lambda: not etcd.resolve("new") and not api.instances("old"))
+            poll_until(lambda: not etcd.resolve("new") and not api.instances("old"))
             leader = asyncio.run(cluster.leader())
-            eventually(lambda: owners() == [leader.process.pid], owners)
+            poll_until(lambda: owners() == [leader.process.pid], owners)
             etcd.kill()
             status = f"http://{leader.http}/api/v1/status"
-            eventually(lambda: "is unavailable" in httpx2.get(status, verify=False).text)
+            poll_until(lambda: "is unavailable" in httpx2.get(status, verify=False).text)
         finally:
             api.close()
             cluster.stop()
-        eventually(lambda: not owners())
+        poll_until(lambda: not owners())
 
 
-def test_a_mass_disappearance_is_said_and_diff_explains_it(tmp_path: Path) -> None:
+def test_mass_removal_is_held_back_and_reported(tmp_path: Path) -> None:
     with Etcd(tmp_path / "etcd") as etcd, Waypost(tmp_path / "new") as new:
         etcd.keys("put", key="settings/password", value="hidden")
         for port in range(100, 120):
@@ -74,9 +67,9 @@ def test_a_mass_disappearance_is_said_and_diff_explains_it(tmp_path: Path) -> No
         assert len(json.loads(run_sync(etcd, new, "--dry-run").stdout)["differences"]) == 20
         assert new.resolve("orders") == []
         with sync_of(etcd, new) as sync:
-            eventually(lambda: len(new.resolve("orders")) == 20)
+            poll_until(lambda: len(new.resolve("orders")) == 20)
             etcd.keys("deleterange", key="orders/", range_end="orders0")
-            eventually(lambda: "removal of 20 copies" in sync.log(), sync.log)
+            poll_until(lambda: "removal of 20 copies" in sync.log(), sync.log)
             assert "settings/password" in sync.log()
             assert "hidden" not in sync.log()
         diff = run_sync(etcd, new, "diff")
@@ -88,37 +81,37 @@ def test_a_mass_disappearance_is_said_and_diff_explains_it(tmp_path: Path) -> No
         assert new.resolve("orders") == []
 
 
-def test_a_sync_of_some_services_follows_their_health_in_consul(tmp_path: Path) -> None:
+def test_filtered_sync_follows_consul_health(tmp_path: Path) -> None:
     with Consul(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
         old.register(Provider("orders", 81))
         old.register(Provider("other", 83))
         with sync_of(old, new, "--service", "ord*"):
-            eventually(lambda: new.resolve("orders") == [81])
+            poll_until(lambda: new.resolve("orders") == [81])
             old.register(Provider("orders", 82))
-            eventually(lambda: sorted(new.resolve("orders")) == [81, 82])
+            poll_until(lambda: sorted(new.resolve("orders")) == [81, 82])
             old.client.agent.service.maintenance("p81", "true")
-            eventually(lambda: len(new.instances("orders", health="draining")) == 1)
+            poll_until(lambda: len(new.instances("orders", health="draining")) == 1)
             old.client.agent.check.ttl_warn("service:p82")
-            eventually(lambda: len(new.instances("orders", health="warning")) == 1)
+            poll_until(lambda: len(new.instances("orders", health="warning")) == 1)
             assert new.resolve("other") == []
 
 
-def test_restarts_of_a_sync_do_not_use_up_the_connections_that_consul_allows(
+def test_restarts_stay_within_consuls_connection_limit(
     tmp_path: Path,
 ) -> None:
-    """Consul 1.7.3 counts the blocking queries of a client that has gone until they time out."""
+    """Consul 1.7.3 counts a disconnected client's blocking queries until they time out."""
     with Consul(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
         for number in range(120):
             old.register(Provider(f"s{number}", 1000 + number))
         for port in range(81, 85):
             with sync_of(old, new) as sync:
-                eventually(lambda: "is now in sync with" in sync.log(), sync.log)
+                poll_until(lambda: "is now in sync with" in sync.log(), sync.log)
                 old.register(Provider("s0", port))
-                eventually(lambda port=port: port in new.resolve("s0"), sync.log)
+                poll_until(lambda port=port: port in new.resolve("s0"), sync.log)
                 assert "unavailable" not in sync.whole_log()
 
 
-def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_path: Path) -> None:
+def test_sync_uses_the_credentials_and_grants_of_each_backend(tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text(output_of(*WAYPOST, "cluster", "secret"))
     secret.chmod(0o600)
     old, new = (Waypost(tmp_path / name, "--secret-file", str(secret)) for name in ("old", "new"))
@@ -149,7 +142,7 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
         assert "CERTIFICATE_VERIFY_FAILED" in run_sync(source, new, "diff", *tokens).stderr
         assert run_sync(source, new, "diff", ca, tokens[1]).returncode == 4
         with sync_of(source, new, ca, *tokens) as sync:
-            eventually(lambda: "of pay" in sync.log(), sync.log)
+            poll_until(lambda: "of pay" in sync.log(), sync.log)
             assert (new.resolve("orders"), new.resolve("pay")) == ([81], [])
             assert token not in sync.whole_log()
         new.kill()
@@ -158,17 +151,17 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
             f"{source.url}&ca={tmp_path}/ca&token-file={tmp_path}/from",
         )
         new.start()
-        eventually(lambda: new.resolve("pay") == [82], new.program.log)
+        poll_until(lambda: new.resolve("pay") == [82], new.program.log)
 
 
-def test_a_provider_that_returns_to_nacos_at_its_address_is_not_removed(tmp_path: Path) -> None:
+def test_provider_that_returns_to_nacos_is_not_removed(tmp_path: Path) -> None:
     with NacosApi(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
         new.register(provider := Provider("orders", 81))
         with sync_of(old, new, "--both-ways"):
-            eventually(lambda: old.resolve("orders") == [81])
+            poll_until(lambda: old.resolve("orders") == [81])
             old.register(provider)
             new.deregister(provider)
-            eventually(lambda: new.resolve("orders") == old.resolve("orders") == [81])
+            poll_until(lambda: new.resolve("orders") == old.resolve("orders") == [81])
 
 
 @pytest.mark.parametrize(
@@ -181,23 +174,23 @@ def test_a_provider_that_returns_to_nacos_at_its_address_is_not_removed(tmp_path
         ("Spring", "orderService", "ORDERSERVICE"),
     ],
 )
-def test_a_provider_that_has_moved_is_copied_to_where_the_old_consumers_look(
+def test_moved_provider_is_copied_under_its_old_name(
     kind: str, spelling: str, registered_as: str, tmp_path: Path
 ) -> None:
     with getattr(real, kind)(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
         old.register(before := Provider(spelling, 81))
         with sync_of(old, new, "--both-ways"):
             new.register(Provider(registered_as, 82))
-            eventually(lambda: sorted(old.resolve(spelling)) == [81, 82])
+            poll_until(lambda: sorted(old.resolve(spelling)) == [81, 82])
             old.deregister(before)
-            eventually(lambda: new.resolve(registered_as) == [82])
+            poll_until(lambda: new.resolve(registered_as) == [82])
         new.register(Provider(registered_as, 83))
         with sync_of(old, new, "--both-ways"):
-            eventually(lambda: sorted(old.resolve(spelling)) == [82, 83])
+            poll_until(lambda: sorted(old.resolve(spelling)) == [82, 83])
 
 
-def test_a_consul_that_hides_its_instances_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
-    """Consul 1.7.3 answers 200 and empty lists, and no header tells that it has ACLs."""
+def test_consul_that_hides_instances_is_not_treated_as_empty(tmp_path: Path) -> None:
+    """Consul 1.7.3 returns 200 and empty lists, and no header reveals that ACLs are on."""
     acl = 'acl{enabled=true default_policy="deny" tokens{master="root"}}'
     old = Consul(tmp_path / "old", "-hcl", acl)
     old.http.headers["X-Consul-Token"] = "root"
@@ -213,12 +206,12 @@ def test_a_consul_that_hides_its_instances_is_not_taken_for_an_empty_one(tmp_pat
             options = [f"--from-token-file={tmp_path / each}" for each in tokens]
             return run_sync(old, new, "diff", *options).returncode
 
-        eventually(lambda: diff("root") == 0)
+        poll_until(lambda: diff("root") == 0)
         assert diff() == diff("narrow") == 4
 
 
 @pytest.mark.parametrize("kind", ["Etcd", "Zookeeper", "NacosApi"])
-def test_an_original_that_the_sync_has_not_seen_is_left_alone(kind: str, tmp_path: Path) -> None:
+def test_unseen_original_is_not_overwritten_or_removed(kind: str, tmp_path: Path) -> None:
     copy = copy_of(BackendEntry("i", Instance("orders", "i", "192.0.2.1", 81)), "new", "")
     place = {"serviceName": "orders", "ip": "192.0.2.1", "port": 81}
 
@@ -244,7 +237,7 @@ def test_an_original_that_the_sync_has_not_seen_is_left_alone(kind: str, tmp_pat
             assert old.resolve("orders") == [82]
 
 
-def test_diff_fails_until_the_target_has_the_mapping_of_a_dubbo_application(tmp_path: Path) -> None:
+def test_diff_reports_a_missing_dubbo_mapping(tmp_path: Path) -> None:
     def publish(interface: str) -> None:
         new.request("PUT", f"/v1/kv/nacos/public/mapping/{interface}", content="other,Shop")
 
@@ -255,7 +248,7 @@ def test_diff_fails_until_the_target_has_the_mapping_of_a_dubbo_application(tmp_
         for interface in ("acme.Cart", "acme.Users"):
             old.client.create(f"/dubbo/mapping/{interface}", b"Shop", makepath=True)
         with sync_of(old, new):
-            eventually(lambda: new.resolve("shop") == [81])
+            poll_until(lambda: new.resolve("shop") == [81])
         publish("acme.Cart")
         diff = run_sync(old, new, "diff")
         assert diff.returncode == 5

@@ -7,8 +7,9 @@ import grpc
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
-from tests.interop.over_http import Api, eventually
+from tests.interop.rest_client import Api
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 
@@ -20,7 +21,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
 
 
 def version_received(address: str, version: str) -> str:
-    """What a node tells a client that has this version from another."""
+    """Request the endpoints as a client that has ``version``, and return the new version."""
     request = discovery_pb2.DiscoveryRequest(
         type_url=EDS, resource_names=["orders"], version_info=version
     )
@@ -31,7 +32,7 @@ def version_received(address: str, version: str) -> str:
 
 
 def has_leader_contact(address: str) -> bool:
-    """Whether a node answers at all: just started, it sends its clients elsewhere."""
+    """Return True if the node serves xDS. It rejects clients until it has reached a leader."""
     try:
         return bool(version_received(address, ""))
     except grpc.RpcError as error:
@@ -40,17 +41,15 @@ def has_leader_contact(address: str) -> bool:
         return False
 
 
-def test_a_node_that_is_behind_what_the_client_knows_sends_it_elsewhere(
-    cluster: ClusterProcesses, api: Api
-) -> None:
+def test_node_behind_the_client_rejects_the_stream(cluster: ClusterProcesses, api: Api) -> None:
     api.register("orders", "a")
     nodes = [node.xds for node in cluster.nodes.values()]
     for node in nodes:
-        eventually(lambda node=node: has_leader_contact(node))  # type: ignore[misc]
+        poll_until(lambda node=node: has_leader_contact(node))  # type: ignore[misc]
 
     reported = version_received(nodes[0], "")
     name, _, revision = reported.rpartition(".")
-    for node in nodes:  # each of them gets there
+    for node in nodes:  # Each node waits until it has that revision.
         assert int(version_received(node, reported).rpartition(".")[2]) >= int(revision)
 
     with pytest.raises(grpc.RpcError) as failed:
@@ -58,5 +57,5 @@ def test_a_node_that_is_behind_what_the_client_knows_sends_it_elsewhere(
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
     assert "Try again in a moment, or use another node" in str(failed.value)
 
-    # The revision of another registry says nothing about this one.
+    # Revisions of different registries cannot be compared.
     assert version_received(nodes[1], f"feedfacefeedface.{int(revision) + 1_000_000}")

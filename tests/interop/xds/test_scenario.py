@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.over_http import Api, eventually
-from tests.interop.xds.clients import Caller, Envoy, js_client, python_client
-from tests.interop.xds.providers import Provider
+from tests.interop.rest_client import Api
+from tests.support.clients.xds.programs import Caller, Envoy, js_client, python_client
+from tests.support.clients.xds.providers import Provider
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 
 SERVICE = "orders"
 Make = Callable[[Path, list[str]], Caller]
@@ -30,16 +31,16 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
 
 @pytest.fixture
 def providers() -> Iterator[dict[str, Provider]]:
-    there = {name: Provider(name) for name in "abc"}
+    providers = {name: Provider(name) for name in "abc"}
     try:
-        yield there
+        yield providers
     finally:
-        for provider in there.values():
+        for provider in providers.values():
             provider.stop()
 
 
 @pytest.mark.parametrize("kind", CALLERS)
-def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
+def test_client_follows_a_service_and_survives_the_leader(
     kind: str,
     cluster: ClusterProcesses,
     api: Api,
@@ -59,14 +60,14 @@ def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
         def expect_responses(names: str, *, none_fails: bool = True) -> None:
             counts: dict[str, int] = {}
 
-            def is_so() -> bool:
+            def has_responders() -> bool:
                 counts.clear()
                 counts.update(caller.call(10))
                 if none_fails:
                     assert set(counts) <= set("abc"), (counts, caller.log())
                 return set(counts) == set(names)
 
-            eventually(is_so, lambda: f"{names}: {counts}\n{caller.log()}")
+            poll_until(has_responders, lambda: f"{names}: {counts}\n{caller.log()}")
 
         expect_responses("ab", none_fails=False)
 
@@ -84,7 +85,7 @@ def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
 
         api.deregister(SERVICE, "a")
         api.deregister(SERVICE, "b")
-        eventually(lambda: not set(caller.call(3)) & set("ab"), caller.log)
+        poll_until(lambda: not set(caller.call(3)) & set("ab"), caller.log)
         register("b")
         expect_responses("b", none_fails=False)
 

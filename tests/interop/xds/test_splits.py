@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.over_http import eventually
-from tests.interop.xds import test_details
-from tests.interop.xds.clients import Caller, Envoy
-from tests.interop.xds.test_details import ALL, Make, Node
+from tests.interop.xds.single_node import ALL, Make, Node
+from tests.support.clients.xds.programs import Caller, Envoy
+from tests.support.waiting import poll_until
 
-node = test_details.node
 KINDS: dict[str, Make] = {
     **ALL,
     "envoy-sotw": lambda directory, nodes, name: Envoy(directory, nodes, name, "GRPC"),
@@ -30,7 +28,7 @@ def caller(kind: str, node: Node, tmp_path: Path) -> Iterator[Caller]:
     node.register("orders", "b", version="2", zone="north", weight=1, http=http)
     node.register("orders", "c", version="2", zone="south", weight=3, http=http)
     with KINDS[kind](tmp_path / "client", node.xds, "orders") as caller:
-        eventually(lambda: set(caller.call(30)) == set("abc"), caller.log)
+        poll_until(lambda: set(caller.call(30)) == set("abc"), caller.log)
         yield caller
 
 
@@ -44,7 +42,7 @@ class Load:
     def reaches(self, providers: str) -> None:
         """Wait until a batch of later calls has reached exactly these providers."""
         start = len(self.batches) + 1
-        eventually(lambda: set(providers) in self.batches[start:], lambda: self.batches[-3:])
+        poll_until(lambda: set(providers) in self.batches[start:], lambda: self.batches[-3:])
 
 
 @contextmanager
@@ -68,7 +66,7 @@ def under_load(caller: Caller, pin: str = "") -> Iterator[Load]:
 
 def test_split_is_accurate_to_one_percentage_point(kind: str, node: Node, caller: Caller) -> None:
     node.split({"1": 90, "2": 10})
-    eventually(lambda: caller.call(100).get("a", 0) > 80, caller.log)
+    poll_until(lambda: caller.call(100).get("a", 0) > 80, caller.log)
 
     calls = 1_000 if kind.startswith("envoy") else 20_000  # Only gRPC picks at random.
     counts = caller.call(calls)

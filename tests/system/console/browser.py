@@ -10,7 +10,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
 
-from tests.interop.cached import cached
+from tests.support.downloads import cached
 
 VIEWS = (
     "overview",

@@ -40,9 +40,7 @@ def test_api_has_one_compatibility_table(api: str) -> None:
 
 @pytest.mark.parametrize("api", ["eureka", "mcp-a2a", "xds"])
 def test_page_names_the_client_versions_that_the_tests_install(api: str) -> None:
-    tests = "".join(
-        p.read_text() for p in (ROOT / "tests/interop" / api.replace("-", "_")).glob("*.py")
-    )
+    tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api.replace('-', '_')}/*.py"))
     pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
     page = (APIS / f"{api}.md").read_text()
 

@@ -3,7 +3,7 @@
     python -m tests.system.procedures.procedures SCENARIO DIRECTORY
 
 The procedures of a scenario share one cluster. Each but the last leaves the members a, b and c
-healthy. The other remedies of the runbook are tested in ``tests/interop/deploy/failures.py``.
+healthy. The other remedies of the runbook are tested in ``tests/system/operations/failures.py``.
 """
 
 import contextlib

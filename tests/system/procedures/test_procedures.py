@@ -22,11 +22,11 @@ OVERVIEWS = {
 }
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
-    "Configure a node": "tests/interop/deploy/test_registry_files.py",
+    "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
     "Install Waypost": "tests/dist.py",
     "Loggers": "tests/unit/test_loggers.py",
-    "Read the health signals": "tests/interop/deploy/test_alerts.py",
+    "Read the health signals": "tests/system/operations/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
 }

@@ -46,7 +46,7 @@ class SlowMachines(contextlib.ExitStack):
         self._serve_names(directory)
         self._spawn("sh", "-c", "while :; do :; done")
         library, self.secret = directory / "disk.so", directory / "secret"
-        source = ROOT / "tests/interop/deploy/bad_disk.c"
+        source = ROOT / "tests/system/operations/bad_disk.c"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
         self.secret.write_text(self.world.run("cluster", "secret").out)
         members = ",".join(f"{name}={name}.slow.test:{PORT}" for name in self.network.hosts)

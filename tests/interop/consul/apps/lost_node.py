@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.interop.consul.apps.machines import Machine, until, waypost_cluster
+from tests.interop.consul.apps.machines import Machine, waypost_cluster
+from tests.support.waiting import poll_until
 
 CHECK_IDS: Final = [f"check-{number}" for number in range(9)]
 """Enough checks that the surviving nodes run some of them."""
@@ -35,7 +36,7 @@ def run(nodes: list[Machine], machine: Machine) -> None:
     # This renewal waits for the failover. The other checks show whether it would have been late.
     machine.run(f"curl --fail -X PUT {AGENT}/check/pass/{CHECK_IDS[0]}")
     assert statuses() == {"passing"}
-    until(lambda: "critical" in statuses())
+    poll_until(lambda: "critical" in statuses())
 
 
 if __name__ == "__main__":

@@ -12,20 +12,16 @@ import secrets
 import shlex
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tests.support.namespaces import PORT, Network
-
-T = TypeVar("T")
+from tests.support.waiting import poll_until
 
 WAYPOST: Final = shlex.join([sys.executable, "-m", "waypost"])
-PATIENCE_S: Final = 300
-"""Long enough for three large programs to start at once on an overloaded machine."""
-_POLL_S: Final = 0.25
-"""Each poll starts a process. This interval adds about 1 % to a measured Vault failover."""
+COMMAND_TIMEOUT_S: Final = 300
+"""Long enough for three large programs to start together on an overloaded machine."""
 _LOG_TAIL: Final = 30
 # Without cgroups, Nomad leaves nothing behind on the host. `cat` exits when this program does.
 _BOOT: Final = """
@@ -33,15 +29,6 @@ hostname {name} && mount --bind ../hosts /etc/hosts && ip route add default via 
 umount --recursive --lazy /sys/fs/cgroup
 echo booted; cat; exit
 """
-
-
-def until(condition: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
-    """Poll a function until its result is true, and return that result."""
-    deadline = time.monotonic() + patience_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"The condition was not met in {patience_s} s."
-        time.sleep(_POLL_S)
-    return result
 
 
 class Machine:
@@ -94,7 +81,7 @@ class Machine:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=COMMAND_TIMEOUT_S,
             check=False,
         )
 
@@ -114,7 +101,7 @@ class Machine:
         return sorted(self.run(f"dig @127.0.0.1 -p 8600 +short {name} {kind}").splitlines())
 
     def power_off(self) -> None:
-        """Stop all processes at once. Other machines get no FIN or RST for their connections."""
+        """Stop all processes together. Other machines get no FIN or RST for their connections."""
         self._network.unplug(self.name)
         self._init.communicate()
         for process in self._processes:
@@ -175,13 +162,13 @@ def waypost_cluster(directory: Path, grants: str) -> Iterator[list[Machine]]:
             result = nodes[0].attempt(f"{WAYPOST} allow {arguments} --data-dir data")
             return None if result.returncode else result.stdout.strip()
 
-        until(lambda: allow(f"application {grants} --token-file {token}"))
+        poll_until(lambda: allow(f"application {grants} --token-file {token}"))
         for machine in clients:
             line = allow(f"{machine.name} --agent {machine.name}")
             command = f"{WAYPOST} agent --data-dir agent --default-token-file {token}"
             machine.start("agent", command, WAYPOST=line.removeprefix("WAYPOST="))
         is_ready = "curl --fail http://127.0.0.1:8500/readyz"
-        until(lambda: all(machine.attempt(is_ready).returncode == 0 for machine in clients))
+        poll_until(lambda: all(machine.attempt(is_ready).returncode == 0 for machine in clients))
         yield machines
 
 
@@ -195,5 +182,5 @@ def consul_agents(directory: Path) -> Iterator[list[Machine]]:
             options = f"-bind {machine.host} -retry-join {servers[0].host} -retry-interval 1s"
             machine.start("agent", f"consul agent -data-dir agent {options} {role}")
         # Each node has one check, `serfHealth`, once it has joined.
-        until(lambda: len(clients[0].get("/v1/health/state/passing") or []) == len(machines))
+        poll_until(lambda: len(clients[0].get("/v1/health/state/passing") or []) == len(machines))
         yield clients

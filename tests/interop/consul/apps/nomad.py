@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from tests.interop.consul.apps.machines import Machine, until, waypost_agents
+from tests.interop.consul.apps.machines import Machine, waypost_agents
+from tests.support.waiting import poll_until
 
 GRANTS: Final = "--register nomad --register nomad-client --register web"
 # There is no `consul` block and no list of servers. The servers find each other through the agents.
@@ -77,7 +78,7 @@ def start(machine: Machine) -> None:
     """Start Nomad and wait for its registration. A server that finds no peer pauses for 45 s."""
     machine.write("nomad.hcl", CONFIG)
     machine.start("nomad", f"nomad agent -config nomad.hcl -data-dir {machine.directory}/nomad")
-    until(lambda: "serf" in str(machine.get("/v1/agent/services")))
+    poll_until(lambda: "serf" in str(machine.get("/v1/agent/services")))
 
 
 def deploy(machine: Machine, version: str) -> None:
@@ -101,36 +102,38 @@ def run(machines: list[Machine]) -> None:
     hosts = [machine.host for machine in machines]
     for machine in machines:
         start(machine)
-    until(lambda: [node["Status"] for node in nomad(first, "nodes") or []] == ["ready"] * 3)
+    poll_until(lambda: [node["Status"] for node in nomad(first, "nodes") or []] == ["ready"] * 3)
     # Nomad's checks of itself connect to 0.0.0.0, so they pass only on the same machine.
-    until(lambda: first.dig("http.nomad.service.consul") == hosts)
-    until(lambda: first.dig("nomad-client.service.consul") == hosts)
+    poll_until(lambda: first.dig("http.nomad.service.consul") == hosts)
+    poll_until(lambda: first.dig("nomad-client.service.consul") == hosts)
 
     deploy(first, "v1")
-    until(lambda: second.dig("v1.web.service.consul") == hosts)
+    poll_until(lambda: second.dig("v1.web.service.consul") == hosts)
     deploy(first, "v2")
-    until(lambda: second.dig("v2.web.service.consul") == hosts)
-    until(lambda: len(second.get("/v1/catalog/service/web")) == len(machines))
+    poll_until(lambda: second.dig("v2.web.service.consul") == hosts)
+    poll_until(lambda: len(second.get("/v1/catalog/service/web")) == len(machines))
     for record in second.dig("web.service.consul", "SRV"):
         *_, port, target = record.split()
         (host,) = second.dig(target)
         second.run(f"curl --fail http://{host}:{port}/peers")
     peers = peers_file(first)
-    until(lambda: peers.read_text().split() == ["m1", "m2", "m3"])
+    poll_until(lambda: peers.read_text().split() == ["m1", "m2", "m3"])
 
     # The check fails while its file is missing.
     hidden = (original := peers_file(second)).rename(second.directory / "peers")
-    until(lambda: first.dig("web.service.consul") == [first.host, third.host])
+    poll_until(lambda: first.dig("web.service.consul") == [first.host, third.host])
     hidden.rename(original)
-    until(lambda: first.dig("web.service.consul") == hosts)
+    poll_until(lambda: first.dig("web.service.consul") == hosts)
 
     third.power_off()
     for service in ("web", "nomad", "nomad-client"):
-        until(lambda: first.dig(f"{service}.service.consul") == hosts[:2])  # noqa: B023
-    until(lambda: peers.read_text().split() == ["m1", "m2"])
+        poll_until(lambda: first.dig(f"{service}.service.consul") == hosts[:2])  # noqa: B023
+    poll_until(lambda: peers.read_text().split() == ["m1", "m2"])
 
-    until(lambda: first.attempt("nomad job stop -detach web").returncode == 0)
-    until(lambda: {each["Node"] for each in first.get("/v1/catalog/service/web")} <= {third.name})
+    poll_until(lambda: first.attempt("nomad job stop -detach web").returncode == 0)
+    poll_until(
+        lambda: {each["Node"] for each in first.get("/v1/catalog/service/web")} <= {third.name}
+    )
 
 
 if __name__ == "__main__":

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.interop.consul.apps.machines import Machine, until, waypost_agents
+from tests.interop.consul.apps.machines import Machine, waypost_agents
+from tests.support.waiting import poll_until
 
 GRANTS: Final = "--keys tofu/"
 CONFIG: Final = """
@@ -45,7 +46,7 @@ def run(machines: list[Machine]) -> None:
     assert "staging" in second.run("tofu workspace list")
 
     first.start("tofu", "tofu apply -auto-approve -var 'command=sleep infinity'")
-    until(lambda: "Executing" in first.log("tofu"))
+    poll_until(lambda: "Executing" in first.log("tofu"))
     refusal = second.attempt("tofu apply -auto-approve -no-color").stderr
     assert "Error acquiring the state lock" in refusal, refusal
     assert f"@{first.name}" in refusal, refusal

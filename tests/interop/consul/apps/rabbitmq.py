@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.interop.consul.apps.machines import Machine, until, waypost_agents
+from tests.interop.consul.apps.machines import Machine, waypost_agents
+from tests.support.waiting import poll_until
 
 GRANTS: Final = "--register rabbitmq --keys rabbitmq/"
 # `localhost` is the default, but the plugin discovers no peers unless one of its options is set.
@@ -45,16 +46,16 @@ def run(machines: list[Machine]) -> None:
     # The nodes start at the same time, so only the startup lock keeps them in one cluster.
     for machine in machines:
         start(machine)
-    until(lambda: all("Server startup complete" in each.log("rabbitmq") for each in machines))
+    poll_until(lambda: all("Server startup complete" in each.log("rabbitmq") for each in machines))
     status = json.loads(first.run(f"{PROGRAMS}/rabbitmqctl cluster_status --formatter json"))
     members = sorted(status["running_nodes"])
     assert members == [f"rabbit@{each.name}" for each in machines], members
-    until(lambda: registered(first) == [each.name for each in machines])
+    poll_until(lambda: registered(first) == [each.name for each in machines])
 
     third.power_off()
-    until(lambda: registered(first) == [first.name, second.name])
+    poll_until(lambda: registered(first) == [first.name, second.name])
     second.run(f"{PROGRAMS}/rabbitmqctl stop")
-    until(lambda: registered(first) == [first.name])
+    poll_until(lambda: registered(first) == [first.name])
 
 
 if __name__ == "__main__":

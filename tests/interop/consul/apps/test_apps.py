@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.cached import from_conda
 from tests.interop.consul.apps import lost_node, nomad, opentofu, rabbitmq, vault
+from tests.support.downloads import from_conda
 from tests.support.namespaces import run_in_namespace
-from tests.system.docs.runner import ROOT
+from tests.support.paths import ROOT
 
 # Each test starts a dozen processes, so the tests of this module run one at a time.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("consul-apps")]

@@ -14,12 +14,12 @@ from urllib.parse import quote
 import httpx2
 
 from tests.interop.consul.apps.machines import (
-    PATIENCE_S,
+    COMMAND_TIMEOUT_S,
     Machine,
     consul_agents,
-    until,
     waypost_agents,
 )
+from tests.support.waiting import poll_until
 
 GRANTS: Final = "--register vault --keys vault/"
 CONFIG: Final = """
@@ -35,7 +35,7 @@ SECRETS: Final = {"password": "hunter2", "a b/100%": "odd name", "large": "x" * 
 
 def request(machine: Machine, method: str, path: str, body: object = None, token: str = "") -> Any:
     url, headers = f"http://{machine.host}:8200/v1/{path}", {"X-Vault-Token": token}
-    with httpx2.Client(timeout=PATIENCE_S, trust_env=False, verify=False) as client:
+    with httpx2.Client(timeout=COMMAND_TIMEOUT_S, trust_env=False, verify=False) as client:
         response = client.request(method, url, json=body, headers=headers)
     assert response.is_success, response.text
     return response.json() if response.content else None
@@ -60,13 +60,13 @@ def measure_failover(machines: list[Machine]) -> float:
     for machine in machines:
         machine.write("vault.hcl", CONFIG)
         machine.start("vault", "vault server -config vault.hcl")
-    until(lambda: all(machine.get("/v1/sys/init", 8200) for machine in machines))
+    poll_until(lambda: all(machine.get("/v1/sys/init", 8200) for machine in machines))
     keys = request(first, "PUT", "sys/init", {"secret_shares": 1, "secret_threshold": 1})
     token = keys["root_token"]
     for machine in machines:
         request(machine, "PUT", "sys/unseal", {"key": keys["keys"][0]})
-        until(lambda: is_active(first))
-    until(lambda: has_roles(first, others))
+        poll_until(lambda: is_active(first))
+    poll_until(lambda: has_roles(first, others))
 
     # A standby finds the active Vault in the key-value store, and forwards these requests.
     request(others[0], "POST", "sys/mounts/kv", {"type": "kv"}, token)
@@ -75,16 +75,16 @@ def measure_failover(machines: list[Machine]) -> float:
 
     failed_at = time.monotonic()
     first.power_off()
-    (successor,) = until(lambda: [machine for machine in others if is_active(machine)])
+    (successor,) = poll_until(lambda: [machine for machine in others if is_active(machine)])
     others.remove(successor)
-    until(lambda: others[0].dig("active.vault.service.consul") == [successor.host])
+    poll_until(lambda: others[0].dig("active.vault.service.consul") == [successor.host])
     failover_s = time.monotonic() - failed_at
 
-    until(lambda: has_roles(successor, others))
+    poll_until(lambda: has_roles(successor, others))
     for name, value in SECRETS.items():
         assert request(successor, "GET", f"kv/{quote(name)}", None, token)["data"]["value"] == value
     request(successor, "PUT", "sys/step-down", None, token)
-    until(lambda: is_active(others[0]) and has_roles(others[0], [successor]))
+    poll_until(lambda: is_active(others[0]) and has_roles(others[0], [successor]))
     return failover_s
 
 

@@ -1,4 +1,4 @@
-"""Use the client from many greenlets and across a fork. The argument says when gevent patches."""
+"""Use the client from many greenlets and across a fork. The argument sets when gevent patches."""
 
 import os
 import sys

@@ -1,0 +1,64 @@
+"""One node with three providers, and factories for its xDS clients."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from tests.support.clients.xds.programs import (
+    Caller,
+    Envoy,
+    js_client,
+    python_client,
+)
+from tests.support.clients.xds.providers import Provider
+from waypost._protocol.routing import RoutingRule
+from waypost._server.app import ServerThread
+from waypost._server.config import ServerConfig
+from waypost.model import Health, Instance
+
+Make = Callable[[Path, list[str], str], Caller]
+GRPC: dict[str, Make] = {
+    "grpcio": lambda directory, nodes, name: python_client(directory, nodes, f"xds:///{name}"),
+    "grpc-js": lambda directory, nodes, name: js_client(directory, nodes, f"xds:///{name}"),
+}
+ALL: dict[str, Make] = {
+    **GRPC,
+    "envoy": lambda directory, nodes, name: Envoy(directory, nodes, name, "DELTA_GRPC"),
+}
+
+
+class Node:
+    """One node, and three providers that a test can register."""
+
+    def __init__(self) -> None:
+        self._thread = ServerThread(
+            ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0)
+        ).start()
+        self.xds = [self._thread.server.addresses["xds"]]
+        self.providers = {name: Provider(name) for name in "abc"}
+
+    def register(
+        self,
+        service: str,
+        id_: str,
+        *,
+        http: bool = False,
+        health: Health = "passing",
+        weight: float | None = None,
+        zone: str = "",
+        version: str = "",
+    ) -> None:
+        provider = self.providers[id_]
+        port = provider.http_port if http else provider.grpc_port
+        instance = Instance(service, id_, "127.0.0.1", port, weight, zone, version)
+        register = self._thread.server.registry.register(instance, ttl_ms=0, health=health)
+        self._thread.submit(register).result()
+
+    def split(self, shares: dict[str, float], *, allows_pinning: bool = False) -> None:
+        """Set the split of ``orders``, or remove it if there are no shares."""
+        rule = RoutingRule(shares, allows_pinning) if shares else None
+        self._thread.submit(self._thread.server.features.routing.write("orders", rule)).result()
+
+    def stop(self) -> None:
+        self._thread.stop()
+        for provider in self.providers.values():
+            provider.stop()

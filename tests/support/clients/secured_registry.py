@@ -1,0 +1,52 @@
+"""A secured node for third-party clients, with TLS on every API."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes import Cli
+from tests.system.etcd.test_security import Certificates
+from waypost._server.app import ServerThread
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+
+
+class Secured:
+    """A secured node. The identity ``shop`` may register itself and resolve only ``web``."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cli, self.users = Cli(directory), Certificates(directory / "users")
+        self._data = str(directory / "data")
+        ports = ("native", "http", "https", "dns", "dns_tls", "xds_tls")
+        self.thread = ServerThread(
+            ServerConfig(
+                node=NodeConfig(data_dir=self._data, must_be_secured=True),
+                client_ca=self.users.path("ca.crt"),
+                **{f"{name}_port": 0 for name in ports},
+            )
+        ).start()
+        self.node = self.thread.server
+        self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")
+        Path(self.ca).write_text(self.operate("ca"))
+        self.line = self.operate("allow", "shop", "--register", "shop", "--resolve", "web").strip()
+        self.token = self.line.removeprefix("WAYPOST=").partition("@")[0]
+        self._deploy = self.operate("allow", "deploy", "--register", "*")
+        self.register("web", 8001)
+        self.register("vault", 8002)
+
+    def operate(self, *arguments: str) -> str:
+        done = self.cli.run(*arguments, "--data-dir", self._data)
+        assert done.code == 0, done
+        return done.out
+
+    def register(self, service: str, port: int, *more: str) -> None:
+        where = ("--id", f"{service}-1", "--host", "127.0.0.1", "--port", str(port), "--ttl", "0")
+        assert self.cli.run("register", service, *where, *more, server=self._deploy).code == 0
+
+
+@pytest.fixture
+def registry(tmp_path: Path) -> Iterator[Secured]:
+    secured = Secured(tmp_path)
+    yield secured
+    secured.thread.stop()

@@ -1,0 +1,36 @@
+// An ordinary JavaScript gRPC client that contains no Waypost-specific code.
+// Each input line is a number of calls to make. The program prints the provider that served each call.
+const grpc = require("@grpc/grpc-js");
+require("@grpc/grpc-js-xds").register();
+
+const same = (bytes) => bytes;
+const method = {
+  path: "/test.Echo/Who", requestStream: false, responseStream: false,
+  requestSerialize: same, requestDeserialize: same,
+  responseSerialize: same, responseDeserialize: same,
+};
+const Echo = grpc.makeGenericClientConstructor({ who: method }, "Echo");
+const client = new Echo(process.argv[2], grpc.credentials.createInsecure());
+
+const call = (version) => new Promise((done) => {
+  const metadata = new grpc.Metadata();
+  if (version) metadata.set("waypost-version", version);
+  const deadline = Date.now() + 5000;
+  client.who(Buffer.alloc(0), metadata, { deadline }, (error, answer) => {
+    done(error ? `${grpc.status[error.code]}: ${error.details}` : answer.toString());
+  });
+});
+
+const lines = require("readline").createInterface({ input: process.stdin });
+(async () => {
+  for await (const line of lines) {
+    const heard = {};
+    const [calls, version] = line.split(" ");
+    for (let count = Number(calls); count > 0; count--) {
+      const answer = await call(version);
+      heard[answer] = (heard[answer] || 0) + 1;
+    }
+    process.stdout.write(JSON.stringify(heard) + "\n");
+  }
+  process.exit(0);
+})();

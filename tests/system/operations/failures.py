@@ -1,0 +1,380 @@
+"""Scenarios that cause each failure in the runbook on real nodes.
+
+A scenario causes its failure, yields the node that must report it, and then repairs the failure.
+"""
+
+import contextlib
+import json
+import os
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx2
+
+from tests.support.paths import ROOT
+from tests.support.ports import free_ports
+from tests.support.processes import NodeProcess
+from tests.support.waiting import poll_until
+from tests.system.etcd.servers import ETCDCTL, EtcdServer
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+
+OLD_DIRECTORY = ROOT / "tests/unit/consensus/storage/samples/alone"
+Scenario = Callable[["Lab"], Iterator[NodeProcess]]
+FAILURES: dict[str, tuple[str, Scenario]] = {}
+"""The expected severity and the scenario for each kind of problem."""
+
+
+class Lab:
+    """Starts nodes whose disks can fail, and stops them after the test."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.nodes: list[NodeProcess] = []
+        """The nodes that Prometheus scrapes."""
+        self.headers: dict[str, str] = {}
+        self.cleanup = contextlib.ExitStack()
+        self._access = ""
+        self._http = self.cleanup.enter_context(httpx2.Client(verify=False, timeout=30))
+        library, source = folder / "disk.so", Path(__file__).with_name("bad_disk.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        self.environment: Callable[[str], tuple[str, ...]] = lambda _: (
+            f"LD_PRELOAD={library}",
+            f"BAD_DISK={folder}",
+        )
+        """A function that returns the additional environment variables for a node's name."""
+
+    def close(self) -> None:
+        self.cleanup.close()
+
+    def create(self, name: str, *options: str, port: int = 0) -> NodeProcess:
+        address = f"127.0.0.1:{port or free_ports(1)[0]}"
+        at = "env", *self.environment(name)
+        node = NodeProcess(
+            *options, name=name, directory=self.folder / name, address=address, at=at
+        )
+        self.cleanup.callback(node.kill)
+        return node
+
+    def single(self, *options: str, name: str = "a") -> NodeProcess:
+        self.nodes.append(self.create(name, *options))
+        restart(self.nodes[-1])
+        return self.nodes[-1]
+
+    def secured(self) -> NodeProcess:
+        """Start a single node that has a cluster secret, and sign in as an admin."""
+        (self.folder / "secret").write_text(generate_cluster_secret())
+        node = self.single("--secret-file", str(self.folder / "secret"))
+        self.sign_in(node, *self.socket_of(node))
+        return node
+
+    def cluster(self, *options: str) -> list[NodeProcess]:
+        """Start three nodes, and return them with the leader first."""
+        ports = dict(zip("abc", free_ports(3), strict=True))
+        members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in ports.items())
+        self.nodes += [self.create(n, "--cluster", members, *options, port=ports[n]) for n in ports]
+        restart(*self.nodes)
+        poll_until(self.leader)
+        leader = self.leader()
+        return sorted(self.nodes, key=lambda node: node.name != leader)
+
+    def leader(self) -> str:
+        return str(self.request(self.nodes[0], "GET", "/api/v1/status").json()["leader"])
+
+    def request(self, node: NodeProcess, method: str, path: str, **more: Any) -> httpx2.Response:
+        return self._http.request(method, f"http://{node.http}{path}", headers=self.headers, **more)
+
+    def problems(self, node: NodeProcess) -> set[str]:
+        problems = self.request(node, "GET", "/api/v1/status").json()["problems"]
+        print(f"The problems of node {node.name} are {problems}.")
+        return {each["kind"] for each in problems}
+
+    def run(self, node: NodeProcess, *arguments: str) -> tuple[int, Any]:
+        """Run a command against a node, and return its exit code and JSON output."""
+        done = subprocess.run(
+            [sys.executable, "-m", "waypost", *arguments],
+            env=os.environ | {"WAYPOST": self._access or node.address},
+            stdout=subprocess.PIPE,
+            text=True,
+            check=False,
+        )
+        return done.returncode, json.loads(done.stdout) if "--json" in arguments else done.stdout
+
+    def socket_of(self, node: NodeProcess) -> tuple[str, str]:
+        return "--data-dir", str(node.directory)
+
+    def sign_in(self, node: NodeProcess, *options: str) -> None:
+        """Create an admin, and use its token from now on."""
+        _, access = self.run(node, "allow", "ann", "--admin", *options)
+        self._access = access.strip()
+        self.headers = {"Authorization": f"Bearer {parse_connection_string(self._access).token}"}
+
+    def register(self, node: NodeProcess, service: str, name: str = "i", **fields: object) -> None:
+        body = {"host": "127.0.0.1", "port": 1, "ttl": 0, **fields}
+        path = f"/api/v1/services/{service}/instances/{name}"
+        self.request(node, "PUT", path, json=body).raise_for_status()
+
+    def write(self, node: NodeProcess, count: int, size: int = 1) -> None:
+        for _ in range(count):
+            self.request(node, "PUT", "/v1/kv/k", content=os.urandom(size))
+
+    def break_disk(self, node: NodeProcess, fault: str) -> Callable[[], None]:
+        """Start a fault of ``bad_disk.c``, and return a function that ends it."""
+        flag = self.folder / f"{node.process.pid}.{fault}"
+        flag.touch()
+        return flag.unlink
+
+
+def restart(*nodes: NodeProcess) -> None:
+    for node in nodes:
+        if node.is_running:
+            node.kill()
+    for node in nodes:
+        node.begin()
+    for node in nodes:
+        node.wait_ready()
+
+
+def set_clock(node: NodeProcess, ahead_s: int) -> None:
+    (new := node.directory.with_suffix(".new")).write_text(f"{ahead_s:+}\n")
+    new.replace(node.directory.with_suffix(".clock"))
+
+
+def with_fake_clocks(lab: Lab) -> None:
+    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    lab.environment = lambda name: (
+        f"LD_PRELOAD={library}",
+        f"FAKETIME_TIMESTAMP_FILE={lab.folder / name}.clock",
+        *("FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_FORCE_MONOTONIC_FIX=0"),
+    )
+    for name in "abc":
+        (lab.folder / f"{name}.clock").write_text("+0\n")
+
+
+def causes(kind: str, severity: str) -> Callable[[Scenario], None]:
+    return lambda scenario: FAILURES.update({kind: (severity, scenario)})
+
+
+@causes("NoQuorum", "critical")
+def kill_majority(lab: Lab) -> Iterator[NodeProcess]:
+    survivor, *others = lab.cluster()
+    for node in others:
+        node.kill()
+    yield survivor
+    restart(*others)
+
+
+@causes("MemberDown", "error")
+def kill_member(lab: Lab) -> Iterator[NodeProcess]:
+    _, witness, lost = lab.cluster()
+    lost.kill()
+    yield witness
+    restart(lost)
+    member = f"{lost.name} at {lost.address}"
+    poll_until(
+        lambda: f"WARNING waypost.server: Resolved MemberDown: {member}." in witness.log.read_text()
+    )
+    assert witness.log.read_text().count(f"cannot reach node {member}") == 1
+
+
+@causes("MemberBehind", "error")
+def block_disk_of_follower(lab: Lab) -> Iterator[NodeProcess]:
+    leader, witness, follower = lab.cluster()
+    repair = lab.break_disk(follower, "stuck")
+    lab.write(leader, 1)
+    yield witness
+    assert lab.request(follower, "GET", "/readyz").status_code == 503
+    repair()
+
+
+@causes("FrequentElections", "warning")
+def change_leader_often(lab: Lab) -> Iterator[NodeProcess]:
+    node, *_ = lab.cluster()
+    poll_until(
+        lambda: lab.run(node, "cluster", "transfer") and "FrequentElections" in lab.problems(node)
+    )
+    yield node
+    restart(*lab.nodes)  # The problem would otherwise last for 15 minutes.
+
+
+@causes("ClockSkew", "warning")
+def set_clock_of_follower_ahead(lab: Lab) -> Iterator[NodeProcess]:
+    with_fake_clocks(lab)
+    _, witness, follower = lab.cluster()
+    set_clock(follower, 3_600)
+    yield witness
+    set_clock(follower, 0)
+
+
+@causes("SlowDisk", "warning")
+def slow_down_disk(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    repair = lab.break_disk(node, "slow")
+    lab.write(node, 15)
+    yield node
+    repair()
+    lab.write(node, 15)
+
+
+@causes("DiskFull", "critical")
+def fill_disk(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    repair = lab.break_disk(node, "full")
+    poll_until(lambda: lab.write(node, 1, 400_000) or "DiskFull" in lab.problems(node))
+    yield node
+    repair()
+
+
+@causes("SnapshotFailing", "error")
+def reject_snapshots(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    repair = lab.break_disk(node, "nosnap")
+    lab.write(node, 45, 400_000)
+    yield node
+    repair()
+
+
+@causes("AuditLogFailing", "error")
+def replace_audit_directory(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.secured()
+    audit = node.directory / "audit"
+    shutil.rmtree(audit, ignore_errors=True)
+    audit.touch()
+    lab.run(node, "allow", "orders")
+    yield node
+    audit.unlink()
+    lab.run(node, "revoke", "orders")
+
+
+@causes("EtcdFailing", "critical")
+def fill_etcd(lab: Lab) -> Iterator[NodeProcess]:
+    etcd = EtcdServer(lab.folder, "etcd", "--quota-backend-bytes=6000000")
+    lab.cleanup.callback(etcd.stop)
+    etcd.start()
+    node = lab.single()
+    lab.run(node, "cluster", "switch", "--engine", "etcd", "--etcd", etcd.endpoint)
+    poll_until(lambda: not lab.problems(node))
+    put = ["etcdctl", f"--endpoints={etcd.endpoint}", "put", "other"]
+    poll_until(lambda: subprocess.run(put, input=b"x" * 10**6, env=ETCDCTL, check=False).returncode)
+    yield node
+    etcd.ctl("del", "other")
+    etcd.ctl("compaction", "--physical", str(etcd.revision))
+    etcd.ctl("defrag", "--command-timeout=30s")
+    etcd.ctl("alarm", "disarm")
+
+
+@causes("FewFilesLeft", "error")
+def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (400, 400))
+    with contextlib.ExitStack() as clients:
+        address = "127.0.0.1", int(node.http.rpartition(":")[2])
+        sockets = [clients.enter_context(socket.create_connection(address)) for _ in range(300)]
+        for client in sockets:
+            client.sendall(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert client.recv(1_000)
+        for client in sockets[:15]:  # Free descriptors with low numbers must not hide the problem.
+            client.close()
+        yield node
+
+
+@causes("ComponentDown", "warning")
+def occupy_nacos_port(lab: Lab) -> Iterator[NodeProcess]:
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        node = lab.single("--http-port", str(occupant.getsockname()[1] - 1000))
+        yield node
+    restart(node)
+
+
+@causes("ServiceDown", "warning")
+def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.register(node, "orders", health="critical")
+    yield node
+    lab.register(node, "orders", "healthy")
+
+
+@causes("LeasesExpiring", "warning")
+def abandon_leases(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    for number in range(25):
+        for name in "abc":  # These keep the service up, and keep eviction from being paused.
+            lab.register(node, f"s{number}", name)
+        lab.register(node, f"s{number}", ttl=0.5)
+    yield node
+    restart(node)  # The problem would otherwise last for 15 minutes.
+
+
+@causes("EvictionPaused", "error")
+def silence_most_providers(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.register(node, "orders", "permanent")
+    for name in "abc":
+        lab.register(node, "orders", name, ttl=2)
+    yield node
+    for name in "abc":
+        lab.request(node, "DELETE", f"/api/v1/services/orders/instances/{name}")
+
+
+@causes("BackupOverdue", "error")
+def replace_backup_directory(lab: Lab) -> Iterator[NodeProcess]:
+    (lab.folder / "backups").touch()
+    node = lab.single("--backup-dir", str(lab.folder / "backups/a"), "--backup-every", "1s")
+    yield node
+    (lab.folder / "backups").unlink()
+
+
+@causes("CredentialEnding", "warning")
+def issue_short_lived_token(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.sign_in(node)
+    lab.run(node, "allow", "ci", "--expires", "1h")
+    yield node
+    lab.run(node, "revoke", "ci")
+
+
+@causes("InsecureAccess", "warning")
+def leave_rotation_unfinished(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.secured()
+    lab.run(node, "cluster", "rotate", *lab.socket_of(node))
+    yield node
+    lab.run(node, "cluster", "rotate", "--finish", *lab.socket_of(node))
+
+
+@causes("LoginFailing", "error")
+def trust_missing_key_file(lab: Lab) -> Iterator[NodeProcess]:
+    node, file = lab.secured(), lab.folder / "jwks"
+    lab.run(node, "secure", *lab.socket_of(node))
+    claims = "--issuer", "ci", "--audience", "waypost", "--subject", "job"
+    add = "trust", "add", "ci", *claims, "--jwks-file", str(file), "--json"
+    assert "No such file" in lab.run(node, *add)[1]["keys_failure"]
+    yield node
+    file.write_text(json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "A" * 43}]}))
+
+
+@causes("SiteLinkDown", "error")
+def stop_other_site(lab: Lab) -> Iterator[NodeProcess]:
+    far = lab.create("far")
+    yield lab.single("--site", f"far={far.address}")
+    restart(far)
+
+
+@causes("SyncFailing", "error")
+def stop_sync_target(lab: Lab) -> Iterator[NodeProcess]:
+    (port,) = free_ports(1)
+    yield lab.single("--sync-to", f"consul://127.0.0.1:{port}")
+    restart(lab.create("far", "--http-port", str(port)))
+
+
+@causes("UpgradeUnfinished", "warning")
+def open_old_directory(lab: Lab) -> Iterator[NodeProcess]:
+    shutil.copytree(OLD_DIRECTORY, lab.folder / "old")
+    node = lab.single("--check-allow", "127.0.0.0/8", name="old")
+    yield node
+    lab.run(node, "cluster", "upgrade")

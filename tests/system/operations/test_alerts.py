@@ -1,0 +1,141 @@
+"""Every health signal reports each failure in the runbook, and clears after the repair."""
+
+import json
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.support.paths import ROOT
+from tests.support.processes import NodeProcess
+from tests.support.waiting import poll_until
+from tests.system.console.browser import chromium
+from tests.system.operations.failures import FAILURES, Lab
+from waypost._protocol.problems import KINDS
+
+RULES = ROOT / "deploy/alerts.yml"
+ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
+RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
+
+
+@pytest.fixture(scope="module")
+def page() -> Iterator[Page]:
+    with chromium() as page:
+        yield page
+
+
+def scrape(lab: Lab) -> dict[str, str]:
+    series: dict[str, str] = {}
+    for node in lab.nodes:
+        text = lab.request(node, "GET", "/metrics").text + "up 1" if node.is_running else "up 0"
+        for name, labels, value in re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", text, re.MULTILINE):
+            series[f'{name}{{job="waypost",instance="{node.name}",{labels}}}'] = value
+    return series
+
+
+def alerts_are(lab: Lab, *kinds: str) -> Callable[[], bool]:
+    """Return a check that exactly these alerts fire if the current metrics last for two days."""
+
+    def check() -> bool:
+        series = [{"series": name, "values": f"{value}x50"} for name, value in scrape(lab).items()]
+        firing = {
+            "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": "48h",
+            "exp_samples": [{"labels": f'{{alertname="Waypost{k}"}}', "value": 1} for k in kinds],
+        }
+        test = {"interval": "1h", "input_series": series, "promql_expr_test": [firing]}
+        path = lab.folder / "test.yml"
+        path.write_text(
+            json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]})
+        )
+        return subprocess.run(["promtool", "test", "rules", path], check=False).returncode == 0
+
+    return check
+
+
+def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
+    code, status = lab.run(node, "status", "--json")
+    assert (kind, severity) in {(each["kind"], each["severity"]) for each in status["problems"]}
+    assert code == (0 if severity == "warning" else 5)
+
+    no_ports = ("--port", "0", "--http-port", "0", "--dns-port", "0")
+    code, doctor = lab.run(node, "doctor", "--json", *no_ports)
+    ratings = {each["state"] for each in doctor["findings"] if f"Waypost{kind} " in each["remedy"]}
+    assert ratings == {RATINGS[severity]}
+    assert code == 5 or severity == "warning"
+
+    assert lab.request(node, "GET", "/readyz").status_code == (
+        503 if severity == "critical" else 200
+    )
+    poll_until(lambda: f"WARNING waypost.server: {kind}: " in node.log.read_text())
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(each, marks=pytest.mark.prove) if each == "ClockSkew" else each
+        for each in KINDS
+    ],
+)
+def test_failure_turns_every_signal_red_until_it_is_repaired(
+    kind: str, lab: Lab, page: Page
+) -> None:
+    severity, scenario = FAILURES[kind]
+    steps = scenario(lab)
+    shown = page.locator(f"main [data-kind={kind}]").first
+
+    node = next(steps)
+    poll_until(lambda: kind in lab.problems(node))
+    require_red(lab, node, kind, severity)
+    poll_until(alerts_are(lab, kind))
+    page.set_extra_http_headers(lab.headers)
+    page.goto(f"http://{node.http}/")
+    expect(shown).to_have_class("verdict warn" if severity == "warning" else "verdict bad")
+    expect(page.locator("#alarm strong")).to_have_count(int(severity != "warning"))
+    page.goto("about:blank")
+
+    assert next(steps, None) is None
+    poll_until(lambda: not any(map(lab.problems, lab.nodes)))
+    poll_until(alerts_are(lab))
+    assert lab.request(node, "GET", "/readyz").status_code == 200
+    page.goto(f"http://{node.http}/")
+    expect(page.locator("main")).to_contain_text("accepted")
+    expect(shown).to_have_count(0)
+    expect(page.locator("#alarm")).to_be_empty()
+    page.goto("about:blank")
+
+
+def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
+    runbook = (ROOT / "docs/how-to/runbook.md").read_text()
+
+    assert [f"Waypost{kind}" for kind in KINDS] == ALERTS
+    assert re.findall(r"^## (\w+)", runbook, re.MULTILINE) == ALERTS
+    assert re.findall(r"runbook.md#(\w+)", RULES.read_text()) == list(map(str.lower, ALERTS))
+    assert set(FAILURES) == set(KINDS)
+    assert set(KINDS) - set(re.findall(r'kind=~?"(\w+)', RULES.read_text())) == {"ServiceDown"}
+
+
+def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
+    leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
+    lab.register(leader, "orders")
+    used = re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text())
+
+    poll_until(lambda: set(used) <= {name.partition("{")[0] for name in scrape(lab)})
+
+
+def test_prometheus_can_read_every_query_of_the_dashboard(tmp_path: Path) -> None:
+    panels = json.loads((ROOT / "deploy/grafana.json").read_text())["panels"]
+    rules = [
+        {"record": f"panel{each['id']}", "expr": each["targets"][0]["expr"]} for each in panels
+    ]
+    (path := tmp_path / "rules.yml").write_text(
+        json.dumps({"groups": [{"name": "all", "rules": rules}]})
+    )
+
+    subprocess.run(["promtool", "check", "rules", path], check=True)
+    subprocess.run(
+        ["promtool", "check", "config", "--syntax-only", ROOT / "deploy/prometheus.yml"], check=True
+    )
