@@ -122,7 +122,7 @@ class Attackers:
             machine.receive(now, MemberMessage(nid, machine.nid, EpochKnown(forged, True)))
 
     def _write(self, process: Process) -> None:
-        admin, choice = OperatorPrincipal(process), self._rng.choice
+        admin, choice = OperatorPrincipal(process.writes), self._rng.choice
         if not process.catalog.trust.is_secured:
             allow = [PutIdentity(n, Grants(register=(n,)), sha256_of(n)) for n in _NAMES]
             first: list[Command] = [Secure(_FINGERPRINT), PutInvite(_INVITE, "", 60_000), *allow]
@@ -153,7 +153,7 @@ class Attackers:
                 admin.offer([AdmitNode(self._rng.randbytes(4), "x", invite=_INVITE)], self, 0)
 
     def _offer(self, process: Process, name: str, commands: list[Command], seq: int) -> None:
-        principal = Principal(process, sha256_of(name))
+        principal = Principal(process.writes, sha256_of(name))
         principal.require(commands)
         principal.offer(commands, self if name == _OWNER else _Unawaited(), seq, "known")
 

@@ -12,7 +12,8 @@ from simulator.silence import SILENT, SILENT_FOR, check_not_evicted
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Ns
 from waypost._server.catalog.state import Applied
-from waypost._server.registry.sessions.liveness import Liveness, SessionOwner
+from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.writes.replica import Replica
 from waypost.model import Attachment, Record, SessionId
 
 BREAKS = 0.02
@@ -22,17 +23,17 @@ BREAKS = 0.02
 class SimulatedConnection:
     """A connection that stays open until it is notified that its session is gone."""
 
-    def __init__(self, node: SessionOwner, session: SessionId, attachment: Attachment) -> None:
+    def __init__(self, clock: Callable[[], Ns], session: SessionId, attachment: Attachment) -> None:
         self.session = session
         self.attachment = attachment
         self.is_notified = False
-        self._node = node
-        self._opened = node.now_ns()
+        self._clock = clock
+        self._opened = clock()
 
     @property
     def last_contact_ns(self) -> Ns:
         """The current time, because a connected client counts as alive unless it is silenced."""
-        now = self._node.now_ns()
+        now = self._clock()
         is_silent = self.session.startswith(SILENT) and now < self._opened + SILENT_FOR
         return self._opened if is_silent else now
 
@@ -54,24 +55,32 @@ class SimulatedConnection:
 class SimulatedConnections:
     """The client connections of one process."""
 
-    def __init__(self, node: SessionOwner, random: Callable[[], float], marks: Marks) -> None:
-        self.liveness = Liveness(node)
-        self._node = node
+    def __init__(
+        self,
+        name: str,
+        liveness: Liveness,
+        replica: Replica,
+        clock: Callable[[], Ns],
+        random: Callable[[], float],
+        marks: Marks,
+    ) -> None:
+        self.liveness = liveness
+        self._name, self._replica, self._clock = name, replica, clock
         self._random = random
         self._marks = marks
         self._open: list[SimulatedConnection] = []
 
     def applied(self, applied: Applied) -> None:
         """Open a connection for each session that an entry has attached to this node."""
-        node, sessions = self._node, self.liveness.sessions
+        sessions = self.liveness.sessions
         self.liveness.applied(applied)
         check_not_evicted(applied)
         for report in applied.silences:
             self._marks.hit(f"silent provider {report.stage}")
         for session_id in applied.reattached:
-            session = node.catalog.sessions.find(session_id)
-            if session is not None and session.node == node.name:
-                connection = SimulatedConnection(node, session_id, session.attachment)
+            session = self._replica.catalog.sessions.find(session_id)
+            if session is not None and session.node == self._name:
+                connection = SimulatedConnection(self._clock, session_id, session.attachment)
                 self._open.append(connection)
                 sessions.attached(
                     session_id,
@@ -79,22 +88,22 @@ class SimulatedConnections:
                     ttl_ms=session.ttl_ms,
                     grace_ms=session.grace_ms,
                     connection=connection,
-                    now_ns=node.now_ns(),
+                    now_ns=self._clock(),
                 )
 
     def tick(self) -> None:
         """Run the liveness timers, then check that connections of moved sessions were notified."""
-        now = self._node.now_ns()
+        now = self._clock()
         self.liveness.tick(now)
         still_open = [connection for connection in self._open if not connection.is_notified]
         self._marks.hit("session moved", len(self._open) - len(still_open))
         self._open = still_open
         for connection in still_open:
-            session = self._node.catalog.sessions.find(connection.session)
+            session = self._replica.catalog.sessions.find(connection.session)
             if session is not None and session.attachment != connection.attachment:
                 raise Violation(
                     "session",
-                    f"Node {self._node.name} did not notify a connection that its session "
+                    f"Node {self._name} did not notify a connection that its session "
                     f"{session.id} has moved to {session.node}.",
                 )
         breakable = [each for each in still_open if not each.session.startswith(SILENT)]

@@ -40,6 +40,7 @@ from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost._server.registry.reads.watches import Watches
+from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
@@ -151,17 +152,25 @@ class Process:
         self.is_publishing = False
         """True while one entry's changes are being sent to watchers, without coalescing."""
         self.name = name
-        self.is_stopping = False  # A simulated process never shuts down gracefully.
         self.now = now
         """The time on the machine's clock."""
         self._timers = VirtualTimers(lambda: self.now, self._call_later)
-        self.writes = WriteQueue(self._replica, lambda: self.now, lambda: 0, self._timers)
-        self.writes.forwarding.send = environment.send_frame
-        self.offer = self.writes.offer
-        self.operator_keys: tuple[bytes, ...] = ()
+        self.writes = WriteQueue(
+            self._replica, lambda: self.now, lambda: 0, self._timers, environment.send_frame
+        )
         self._last_contact: dict[str, Ns] = {}
         self._fresh: Ns = 0
-        self._connections = SimulatedConnections(self, random, marks)
+        liveness = Liveness(
+            name,
+            self.writes,
+            self.now_ns,
+            is_cut_off=lambda: self.is_cut_off,
+            last_contact_ns=self.last_contact_ns,
+            move_clients=self.move_clients,
+        )
+        self._connections = SimulatedConnections(
+            name, liveness, self._replica, self.now_ns, random, marks
+        )
         self._connections.liveness.reconcile(now)
         self._has_space = True
         self._snapshot_at = boot.snap.index

@@ -14,6 +14,7 @@ from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import engine_in_memory
 from waypost._server.registry.engine import Engine, EngineStatus
+from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Record
@@ -90,7 +91,7 @@ class NativeHarness:
             self.node, lambda error: self.fatal_errors.append({"exception": error})
         )
         self.gate = GatedEngine(engine, self.node)
-        self.node.start(self.gate)
+        self.node.start(self.gate, NoPeers())
         self.node.ticker.stop()  # Timers fire only during ``advance``.
         self.features = build_features(NodeRegistry(self.node))
         self.server = NativeServer(self.node, self.features, "127.0.0.1", 0)

@@ -24,7 +24,7 @@ LOGGERS = {
     "_server/cluster/": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",
     "_server/probes/": "waypost.health_checks",
-    "_server/registry/auth/audit_log.py": "waypost.audit",
+    "_server/registry/audit/trail.py": "waypost.audit",
     "_server/sync/": "waypost.sync",
     "_cli/serve/sync.py": "waypost.sync",
     "_server/": "waypost.server",

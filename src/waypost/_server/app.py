@@ -61,7 +61,6 @@ from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import metric
-from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
@@ -118,8 +117,7 @@ def build_features(
     Returns:
         The features. Health checks run once ``check_runner`` has been started.
     """
-    node, dialer = registry.node, dialer or Dialer()
-    peers = node.peers or NoPeers()
+    node, peers, dialer = registry.node, registry.node.peers, dialer or Dialer()
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
@@ -142,7 +140,7 @@ def build_features(
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
         reachability=Reachability(dialer),
-        identities=IdentityOperations(registry, issuers),
+        identities=IdentityOperations(registry, peers, issuers),
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
         routing=routing,
@@ -302,7 +300,6 @@ class Server:
                 runs_scripts=config.check_scripts,
                 collects_traffic=config.traffic,
                 has_users_certificate=config.tls_files is not None,
-                limits=config.limits,
             )
             self.node = await open_node(
                 msgspec.structs.replace(config.node, address=address),
@@ -323,7 +320,7 @@ class Server:
         dialer = Dialer(AllowedAddresses(config.check_allow, own_host=own_host))
         links = self._links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
-        self.registry = registry = NodeRegistry(self.node, sites, self.addresses)
+        self.registry = registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
         backups = None
         if config.backup_dir is not None:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
@@ -395,7 +392,8 @@ class Server:
             await self._start_listeners([operators])
         if self._certificate is None and node.fingerprint:
             self._certificate = ServerCertificate(
-                SignedByRegistry(node.keys, lambda: _certificate_names(config)), node.agreed_wall_s
+                SignedByRegistry(node.keys, lambda: _certificate_names(config)),
+                lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
             )
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True

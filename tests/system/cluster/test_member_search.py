@@ -49,7 +49,7 @@ async def take_fatal_error(server: LocalServer) -> BaseException:
 
 
 async def register(server: Server) -> None:
-    operator = OperatorPrincipal(server.node, protocol="terminal")
+    operator = OperatorPrincipal(server.node.writes, protocol="terminal")
     await write_for(server.node, operator, [Register(Instance("db", "1", "127.1.0.1", 1))])
 
 

@@ -17,6 +17,7 @@ from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
@@ -60,8 +61,7 @@ class World:
     async def crash(self, node: Server) -> None:
         """Stop a node without a farewell."""
         del self.nodes[node.node.name]
-        others, node.node.peers = node.node.peers, None
-        assert others is not None
+        others, node.node.peers = node.node.peers, NoPeers()
         await others.close()
         await node.stop()
 

@@ -139,7 +139,7 @@ async def test_unfinished_dns_queries_count_for_their_sender(
 async def test_stalled_readers_are_disconnected(
     node: Server, send: Send, monkeypatch: pytest.MonkeyPatch, protocol: str
 ) -> None:
-    token, present = await allow(node, "big"), node.node.connection_tracker.present
+    token, present = await allow(node, "big"), node.registry.connection_tracker.present
     async with connected(node, token) as peer:
         for number in range(12):
             await peer.register("big", str(number), tags=("x" * 60_000,))
@@ -223,12 +223,12 @@ async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.Monkey
             query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
             peer.send(peer.open(UNARY), query, ends=True)
 
-        await until(lambda: len(server.server.node.connection_tracker.present) == 1)
+        await until(lambda: len(server.server.registry.connection_tracker.present) == 1)
 
 
 async def test_large_xds_response_waits_for_room() -> None:
     async with mounted() as server:
-        client_info = server.server.node.connection_tracker.enter("xds", "127.0.0.1")
+        client_info = server.server.registry.connection_tracker.enter("xds", "127.0.0.1")
         second = xds._room_for(unread.UNREAD_BYTES_MAX, client_info)
         async with xds._room_for(unread.UNREAD_BYTES_MAX, client_info):
             entering = asyncio.ensure_future(second.__aenter__())

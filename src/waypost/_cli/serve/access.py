@@ -131,7 +131,7 @@ async def _invites(node: Node) -> list[str]:
     invites = [generate_invite(), generate_invite()]
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
     try:
-        await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
+        await write_for(node, OperatorPrincipal(node.writes, protocol="terminal"), commands)
     # If the invites cannot be stored, for example because the disk is full, start the node without
     # them.
     except WaypostError:

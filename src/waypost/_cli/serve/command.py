@@ -405,7 +405,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     watch = server.node.problems.watch
-    connections = server.node.connection_tracker.present
+    connections = server.registry.connection_tracker.present
     collecting = asyncio.create_task(collect_garbage(lambda: len(connections)))
     tasks = [watch(collecting, "garbage collection")]
     for arguments in click.get_current_context().meta["syncs"]:

@@ -15,7 +15,7 @@ from typing import Final
 from waypost._consensus.storage.disk import LOCK_NAME
 from waypost._server.cluster.directory_identity import IDENTITY, unreadable_identity
 from waypost._server.pki.node_keys import KEYS
-from waypost._server.registry.auth.audit_log import FOLDER as AUDIT
+from waypost._server.registry.audit.trail import FOLDER as AUDIT
 from waypost.errors import CorruptData
 
 _DATA: Final = ("wal-*.log", "snap-*.snap")

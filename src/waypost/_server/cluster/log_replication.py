@@ -46,8 +46,13 @@ class LogReplication:
         self._sender = SnapshotSender(
             snapshots, peers.send, engine.snapshot_sent, engine.snapshot_damaged, name_of
         )
-        self._receiver = SnapshotReceiver(snapshots, peers.send, engine.snapshot_staged, name_of)
-        self._receiver.is_allowed = lambda: not engine.is_taking_snapshot
+        self._receiver = SnapshotReceiver(
+            snapshots,
+            peers.send,
+            engine.snapshot_staged,
+            name_of,
+            is_allowed=lambda: not engine.is_taking_snapshot,
+        )
         node.problems.watch(self._receiver.task, "snapshot receiver")
         engine.attach(self)
 

@@ -107,6 +107,7 @@ class Membership:
         peers: Peers,
         calls: PeerCalls,
         security: ClusterSecurity,
+        external_logs: EtcdLogs,
         *,
         clock: Callable[[], int],
         reported_positions: Callable[[], dict[int, int]],
@@ -118,7 +119,7 @@ class Membership:
         self._calls = calls
         self._security = security
         self._clock = clock
-        self.external_logs: EtcdLogs | None = None
+        self._external_logs = external_logs
         """The etcd integration, which checks that etcd is accessible before the engine is switched.
         """
         self._one_at_a_time = asyncio.Lock()
@@ -336,10 +337,7 @@ class Membership:
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         self._require_disk()
-        assert self.external_logs is not None, (
-            "external_logs must be set on a node with a data directory"
-        )
-        return (await self.external_logs.preflight(_decode_settings(body))).encode()
+        return (await self._external_logs.preflight(_decode_settings(body))).encode()
 
     async def hand_over(self) -> None:
         """Transfer leadership before a planned shutdown, if this node is the leader."""

@@ -40,7 +40,6 @@ JOIN: Final = "join"
 """The RPC that adds the calling node to the cluster (``waypost serve --join``)."""
 STAGE: Final = "stage a secret"
 """The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
-UNSECURED: Final = "list unsecured clients"
 RELAY: Final = "relay a broadcast"
 """The one-way RPC through which a learner reaches the other learners.
 

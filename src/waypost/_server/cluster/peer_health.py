@@ -205,13 +205,13 @@ class PeerHealth:
                 )
                 yield NodeProblem("ClockSkew", "warning", message, who)
 
-    def median_wall_s(self) -> float:
-        """Return the median of the members' wall clocks, which one wrong clock cannot move."""
+    def clock_offset_s(self) -> float:
+        """Return how far the median of the members' wall clocks is ahead of this node's."""
         own_ms = self._node.wall_ms()
         clocks_ms = [own_ms, *self._wall_clocks_ms().values()]
         if len(clocks_ms) % 2 == 0:
             clocks_ms.append(own_ms)  # This node's clock decides a tie.
-        return statistics.median(clocks_ms) / 1000
+        return (statistics.median(clocks_ms) - own_ms) / 1000
 
     def _wall_clocks_ms(self) -> dict[int, int]:
         """Return the current Unix time according to each member that has reported recently."""

@@ -23,6 +23,7 @@ from waypost._server.cluster.peer_calls import (
 )
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
+from waypost._server.engine.etcd.external_log import EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
@@ -50,6 +51,8 @@ _decode_counts = msgspec.msgpack.Decoder(tuple[int, int]).decode
 class Cluster:
     """One node's connections to the rest of its cluster."""
 
+    are_possible = True
+
     def __init__(
         self,
         me: PeerHello,
@@ -58,10 +61,15 @@ class Cluster:
         snapshots: SnapshotStore | None,
         addresses: dict[int, str],
         *,
+        external_logs: EtcdLogs,
+        on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None,
         clock: Callable[[], int],
         random: Callable[[], float],
     ) -> None:
-        """Start connecting to the peers. ``snapshots`` is None on a diskless node."""
+        """Start connecting to the peers.
+
+        ``snapshots`` is None on a diskless node, and ``on_claim`` if the node accepts no claims.
+        """
         self._me = me
         self._node = node
         self._engine = engine
@@ -77,6 +85,7 @@ class Cluster:
             self.peers,
             self.calls,
             self.security,
+            external_logs,
             clock=clock,
             reported_positions=self._health.reported_positions,
         )
@@ -88,18 +97,14 @@ class Cluster:
         self._rebalance = ClientRebalance()
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
-        node.agreed_wall_s = self._health.median_wall_s
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
-        self.on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None = None
-        """The handler for claims, or None if this node never accepts a claim."""
+        self._on_claim = on_claim
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
         self.calls.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
         self.calls.serve(RELAY, self._relay)
-        node.writes.forwarding.send = self.peers.send
-        node.attach_peers(self)
         engine.on_change.append(self._reconnect)
 
     def join(self) -> None:
@@ -223,6 +228,14 @@ class Cluster:
 
     # Called by the node
 
+    def send_frame(self, nid: int, kind: int, body: bytes) -> bool:
+        """Send a frame with forwarded writes. Return False if the node is not connected."""
+        return self.peers.send(nid, kind, body)
+
+    def clock_offset_s(self) -> float:
+        """Return how far the median of the members' wall clocks is ahead of this node's."""
+        return self._health.clock_offset_s()
+
     def last_contact_ns(self, name: str) -> int:
         """Return the time of the last message from the named node, or 0 if there was none."""
         peers = self.peers
@@ -292,8 +305,8 @@ class Cluster:
 
     def handle_claim(self, transport: asyncio.BaseTransport, body: bytes) -> None:
         """Handle another cluster's notice that it expects a member at this node's address."""
-        if self.on_claim is not None:
-            self.on_claim(transport, body)
+        if self._on_claim is not None:
+            self._on_claim(transport, body)
 
     # Called by the peer transport
 
@@ -357,6 +370,10 @@ class _Channel:
 
     async def call(self, name: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S) -> bytes:
         return await self._cluster.call(name, self._method, body, within_s)
+
+    async def call_all(self, body: bytes) -> list[bytes]:
+        call, present = self._cluster.calls.call, self._cluster.peers.present
+        return [await call(hello.nid, self._method, body) for hello in present]
 
     def broadcast(self, body: bytes) -> None:
         self._cluster.broadcast(self._method, body)

@@ -66,7 +66,7 @@ class ScheduledBackups:
         node.problems.add(self._problems)
 
     async def run(self) -> None:
-        PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
+        PRINCIPAL.set(OperatorPrincipal(self._node.writes, protocol=SOCKET))
         while True:
             try:
                 if not self._has_read_folder:

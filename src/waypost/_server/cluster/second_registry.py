@@ -183,7 +183,7 @@ def is_implicit(identity: DirectoryIdentity) -> bool:
 
 
 def _has_had_peers(node: Node) -> bool:
-    return node.engine.status.epoch > 1 or (node.peers is not None and bool(node.peers.builds()))
+    return node.engine.status.epoch > 1 or bool(node.peers.builds())
 
 
 def _sender(transport: asyncio.BaseTransport) -> str:

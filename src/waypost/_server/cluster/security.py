@@ -15,7 +15,7 @@ from waypost._protocol.certificates import key_hash, requested_key
 from waypost._protocol.commands import AdmitNode, Command, DismissNode, RotateSecret, Secure
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
-from waypost._server.cluster.peer_calls import STAGE, UNSECURED, PeerCalls
+from waypost._server.cluster.peer_calls import STAGE, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
@@ -43,9 +43,8 @@ class ClusterSecurity:
         self._engine = engine
         self._peers = peers
         self._calls = calls
-        self._itself = OperatorPrincipal(node, protocol="cluster")
+        self._itself = OperatorPrincipal(node.writes, protocol="cluster")
         calls.serve(STAGE, self._handle_stage)
-        calls.serve(UNSECURED, self._handle_unsecured)
         node.on_new_access.insert(
             0,
             self._apply_security_state,
@@ -220,18 +219,6 @@ class ClusterSecurity:
 
     # Clients
 
-    async def unsecured_clients(self, insecure_reason: str) -> list[str]:
-        """Describe the clients that lack a token or TLS, on this node and all connected peers."""
-        found = self._node.connection_tracker.unsecured(insecure_reason)
-        for hello in self._peers.present:
-            found += _decode_texts(
-                await self._calls.call(hello.nid, UNSECURED, insecure_reason.encode())
-            )
-        return found
-
-    async def _handle_unsecured(self, _: int, body: bytes) -> bytes:
-        return encode(self._node.connection_tracker.unsecured(body.decode()))
-
     # Node keys
 
     def require_joinable(self) -> None:
@@ -252,7 +239,7 @@ class ClusterSecurity:
         command = AdmitNode(key, invited.name, invite=invite)
         # Validate the invite locally first, so that a forged invite cannot cause a log write.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
-        principal = OperatorPrincipal(node, protocol="invite")
+        principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
         await self._commit(principal, [command])
         present, previous = self._keys.present, self._keys.previous

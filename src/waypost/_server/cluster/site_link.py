@@ -356,7 +356,7 @@ class SiteLink:
         if site.age_ms <= CUT_OFF_MS:
             self._set_unready_reason("")
         if is_first:
-            site.on_first_snapshot()
+            site.notify(())
 
     async def _update(self, revision: Revision, updates: Updates) -> None:
         self._changed_at_s = time.monotonic()

@@ -317,7 +317,13 @@ class SnapshotReceiver:
     """Receives snapshots from peers, one at a time."""
 
     def __init__(
-        self, store: SnapshotStore, send: Send, on_staged: Staged, name_of: Callable[[int], str]
+        self,
+        store: SnapshotStore,
+        send: Send,
+        on_staged: Staged,
+        name_of: Callable[[int], str],
+        *,
+        is_allowed: Callable[[], bool],
     ) -> None:
         self._name_of = name_of
         self._store = store
@@ -326,7 +332,7 @@ class SnapshotReceiver:
         self._incoming: _IncomingSnapshot | None = None
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
         self.task = asyncio.get_running_loop().create_task(self._work())
-        self.is_allowed: Callable[[], bool] = lambda: True
+        self._is_allowed = is_allowed
         """A callback that returns whether a snapshot may be received now.
 
         The callback returns False while this node is writing a local snapshot.
@@ -397,7 +403,7 @@ class SnapshotReceiver:
             self._done(src, begin.stream, "The receiver is already receiving another snapshot.")
             return
         await self._drop()
-        if not self.is_allowed():
+        if not self._is_allowed():
             self._done(src, begin.stream, "The receiver is writing or installing a snapshot.")
             return
         epoch = decode_epoch(begin.epoch)

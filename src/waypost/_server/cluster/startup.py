@@ -58,6 +58,7 @@ from waypost._server.engine.state_snapshots import Storage
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.cluster_version import own_build
+from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
@@ -153,7 +154,7 @@ async def open_node(
         node = new_node(secrets.token_hex(8), Catalog())
         secured = config.must_be_secured
         engine = engine_in_memory(node, on_fatal)
-        node.start(engine, waits_until_secured=secured, bootstraps_secured=secured)
+        node.start(engine, NoPeers(), waits_until_secured=secured, bootstraps_secured=secured)
         return node
     try:
         is_new = IDENTITY not in disk.names()
@@ -201,12 +202,23 @@ async def _open_over_etcd(
     except BaseException:
         await engine.stop()
         raise
-    Cluster(hello, node, engine, None, {}, clock=clock, random=random)
+    peers = Cluster(
+        hello,
+        node,
+        engine,
+        None,
+        {},
+        external_logs=external_logs,
+        on_claim=None,
+        clock=clock,
+        random=random,
+    )
     node.on_new_access.append(partial(_stop_without_secret, node, engine))
     engine.start()
     external_logs.attach(engine)
     node.start(
         engine,
+        peers,
         waits_until_secured=config.must_be_secured,
         bootstraps_secured=config.must_be_secured and not node.catalog.serial,
     )
@@ -339,10 +351,16 @@ def _open(
         storage.close()
         raise
     cluster = Cluster(
-        hello, node, engine, snapshots, identity.addresses, clock=clock, random=random
+        hello,
+        node,
+        engine,
+        snapshots,
+        identity.addresses,
+        external_logs=external_logs,
+        on_claim=None if guard is None else guard.watch(node, on_fatal),
+        clock=clock,
+        random=random,
     )
-    cluster.on_claim = None if guard is None else guard.watch(node, on_fatal)
-    cluster.membership.external_logs = external_logs
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
     engine.start()
@@ -351,6 +369,7 @@ def _open(
     external_logs.attach(engine)
     node.start(
         engine,
+        cluster,
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )

@@ -50,6 +50,7 @@ class DiskThread:
         on_durable: Callable[[int, int], None],
         on_failed: Callable[[BaseException], None],
         on_space: Callable[[bool], None],
+        on_synced: Callable[[float], None],
     ) -> None:
         self._wal = wal
         self._loop = loop
@@ -62,7 +63,7 @@ class DiskThread:
         self._is_idle = False
         self._preparing: threading.Thread | None = None
         self.syncs = 0
-        self.on_synced: Callable[[float], None] = lambda _: None
+        self._on_synced = on_synced
         """Called on the disk thread with the duration of each sync, in seconds."""
         self.seconds = 0.0
         self._stopped = asyncio.Event()
@@ -163,7 +164,7 @@ class DiskThread:
             # succeed eventually, so the caller retries these writes when space is available.
             self._found_space(False)
             return False
-        self.on_synced(seconds := time.perf_counter() - begun)
+        self._on_synced(seconds := time.perf_counter() - begun)
         self.seconds += seconds
         self.syncs += 1
         self._call(self._on_durable, durable, len(writes))

@@ -41,6 +41,11 @@ class ExternalLog(Protocol):
         ...
 
     @property
+    def is_expirer(self) -> bool:
+        """True if this node was elected to expire sessions, which a leader would otherwise do."""
+        ...
+
+    @property
     def syncs(self) -> tuple[int, float]:
         """The number of durable writes and their total duration in seconds."""
         ...

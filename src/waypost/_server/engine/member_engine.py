@@ -106,8 +106,8 @@ class MemberEngine:
                 on_durable=self._on_durable,
                 on_failed=self.fail,
                 on_space=self._on_space,
+                on_synced=self.trace.synced,
             )
-            self._disk.on_synced = self.trace.synced
         self._snapshots = OwnSnapshots(self._driver, sink, storage, self._disk, self._run)
 
     def attach(self, peers: LogPeers) -> None:
@@ -197,6 +197,11 @@ class MemberEngine:
         return self._external is not None and self._external.has_quorum
 
     @property
+    def is_expirer(self) -> bool:
+        """True if the log is external, and this node was elected to expire sessions."""
+        return self._external is not None and self._external.is_expirer
+
+    @property
     def is_busy(self) -> bool:
         """True while a write to the disk or the external log is in flight."""
         external = self._external
@@ -253,18 +258,17 @@ class MemberEngine:
         """Propose a log entry."""
         if not self._writable and self._storage is not None:
             self._member.set_disk_space(False, has_reserve=self.has_room(len(payload)))
-        if self._can_take(request_id):
+        if self._failure is None:
             self._feed(self._member.append, payload, request_id)
+        else:
+            self._sink.write_failed(request_id, self._refusal(), is_certain=False)
 
     def barrier(self, request_id: int) -> None:
         """Call the sink's ``caught_up`` once all entries committed so far have been applied."""
-        if self._can_take(request_id):
+        if self._failure is None:
             self._feed(self._member.read, request_id)
-
-    def _can_take(self, request_id: int) -> bool:
-        if self._failure is not None:
-            self._sink.refused(request_id, self._refusal())
-        return self._failure is None
+        else:
+            self._sink.read_failed(request_id, self._refusal())
 
     async def change(
         self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
@@ -504,7 +508,7 @@ class MemberEngine:
         """Report to the node that a batch was rejected or has an unknown outcome."""
         is_in_doubt = done.what == "unknown"
         error = done.why or self._refusal(is_in_doubt=is_in_doubt)
-        self._sink.refused(done.request_id, error, is_certain=not is_in_doubt)
+        self._sink.write_failed(done.request_id, error, is_certain=not is_in_doubt)
 
     def read_failed(self, request_id: int) -> None:
         error = self._refusal()
@@ -512,7 +516,7 @@ class MemberEngine:
             error = Unavailable(
                 "The read was not confirmed by a majority of etcd members. Retry in a moment."
             )
-        self._sink.refused(request_id, error)
+        self._sink.read_failed(request_id, error)
 
     def not_applied(self, error: Exception) -> None:
         """Stop the node after a committed entry could not be applied.

@@ -256,7 +256,7 @@ class KeyOperations:
         if session.ttl_ms == lease_ms:
             if held is not None:
                 return
-            if session.node != node.name and node.peers is not None:
+            if session.node != node.name:
                 try:
                     await node.peers.call_owner(session.node, session_id)
                 except (Unavailable, UnknownSession):

@@ -31,6 +31,7 @@ from waypost._server.catalog.overrides import RETAINED_MS
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
 from waypost._server.registry.auth.principals import PRINCIPAL, require, require_request
+from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -154,7 +155,7 @@ class OverrideOperations:
         The result can be 0, because only the next log entry frees an expired override.
         """
         removed_ms = self._node.catalog.overrides.gone.get(key)
-        return None if removed_ms is None else self._node.left_ms(removed_ms + RETAINED_MS) - 1
+        return None if removed_ms is None else left_ms(self._node, removed_ms + RETAINED_MS) - 1
 
 
 def validate_override(catalog: Catalog, command: Override) -> None:

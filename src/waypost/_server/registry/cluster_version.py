@@ -29,7 +29,7 @@ class VersionedNode(Protocol):
     def engine(self) -> Engine: ...
 
     @property
-    def peers(self) -> PeerNodes | None: ...
+    def peers(self) -> PeerNodes: ...
 
     @property
     def is_cut_off(self) -> bool: ...
@@ -55,8 +55,7 @@ class ClusterVersion:
     def builds(self) -> dict[str, Build]:
         """Return the build of this node and of every node that it is in contact with, by name."""
         node = self._node
-        peers = {} if node.peers is None else node.peers.builds()
-        return dict(sorted({**peers, node.name: self._own}.items()))
+        return dict(sorted({**node.peers.builds(), node.name: self._own}.items()))
 
     def initialize(self, version: int) -> None:
         """Give a cluster that this node has created its first version, before any other write."""

@@ -3,8 +3,8 @@
 A node depends only on ``Engine``. Differences between engines are exposed through ``EngineStatus``,
 so no code checks an engine's class.
 
-Invariants: The sink receives each entry exactly once, in index order. Each request id gets exactly
-one ``committed`` or ``refused`` call. A committed entry is durable unless the status reports an
+Invariants: The sink receives each entry exactly once, in index order. Each append gets exactly one
+``committed`` or ``write_failed`` call. A committed entry is durable unless the status reports an
 in-memory engine.
 """
 
@@ -48,12 +48,16 @@ class Sink(Protocol):
         """
         ...
 
-    def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
-        """Handle the failure of the append or barrier with this request id.
+    def write_failed(self, write_id: int, error: WaypostError, *, is_certain: bool) -> None:
+        """Handle the failure of the append with this request id.
 
         If ``is_certain`` is true, the entry will never be committed. Otherwise its outcome is
         unknown.
         """
+        ...
+
+    def read_failed(self, read_id: int, error: WaypostError) -> None:
+        """Handle the failure of the barrier with this request id."""
         ...
 
     def caught_up(self, request_id: int) -> None:
@@ -142,6 +146,11 @@ class Engine(OrderedLog, Protocol):
     @property
     def has_external_quorum(self) -> bool:
         """True if the log is external and has a quorum, even if it responds slowly."""
+        ...
+
+    @property
+    def is_expirer(self) -> bool:
+        """True if the log is external, and this node was elected to expire sessions."""
         ...
 
     @property

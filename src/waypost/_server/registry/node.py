@@ -18,22 +18,18 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.sessions import Session
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.registry.auth.audit_log import AuditTrail
-from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.audit.trail import AuditTrail
 from waypost._server.registry.clients import Clients
 from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.expired_instances import ExpiredInstances
-from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, SessionConnection
+from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.writes.admission import Admission, Kind
@@ -43,7 +39,6 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.runtime.problems import Problems
 from waypost._server.runtime.ticker import Ticker
-from waypost._server.transport.fd_limits import Files
 from waypost.errors import ReadOnly, Unavailable, WaypostError
 from waypost.model import Attachment, Revision
 
@@ -78,13 +73,13 @@ class Node:
         self.settings = settings or NodeSettings()
         self.clock = clock
         self.wall_ms = wall_ms
-        self.agreed_wall_s: Callable[[], float] = lambda: self.wall_ms() / 1000
-        """Return the Unix time according to most members, even if this node's clock is wrong."""
         self.catalog = catalog
         self.replica = Replica(catalog)
         self.observers = Observers(catalog, clock())
         self.startup = Startup(clock())
-        self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
+        self.writes = WriteQueue(
+            self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
+        )
         self.offer = self.writes.offer
         """Queue a write (see ``WriteQueue.offer``)."""
         self.awaited = AwaitedWrites()
@@ -97,47 +92,51 @@ class Node:
         self.on_stop: list[Callable[[], None]] = []
         """Callbacks that run when the node begins to stop, while its peers are still connected."""
         self.problems = Problems(clock())
-        self.peers: PeerNodes | None = None
-        """The other nodes of the cluster, or None if this node cannot have peers."""
+        self.peers: PeerNodes
+        """The other nodes. They depend on this node, so ``start`` receives them."""
         self.cluster_version = ClusterVersion(self)
         self.problems.add(self.cluster_version.problems)
-        self._liveness = Liveness(self)
+        self.liveness = Liveness(
+            name,
+            self.writes,
+            clock,
+            is_cut_off=self.freshness.is_cut_off,
+            last_contact_ns=lambda other: self.peers.last_contact_ns(other),  # noqa: PLW0108
+            move_clients=self.clients.move_all,
+        )
+        self.sessions = self.liveness.sessions
+        """The sessions that this node keeps alive."""
+        self.eviction_pause = self.liveness.pause
         self.expired_instances = ExpiredInstances(lambda: self.catalog)
-        self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
         self.admission = Admission()
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
         self.keys = keys or NodeKeys("", name)
-        self.connection_tracker = ConnectionTracker(self.settings.limits, self.files, clock, self)
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
-        self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
-        self._add_problem_sources()
+        self.ticker = Ticker(self.tick, lambda late_ns: self.liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
-        self.is_expirer = False
-        """True if this node was elected to expire sessions when the log is stored in etcd.
-
-        With etcd, the Waypost nodes have no consensus leader, so they elect one node for this task.
-        """
-
-    def _add_problem_sources(self) -> None:
         self.problems.add(lambda: [] if self.is_cut_off else self.eviction_pause.problems())
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add(self.ticker.problems)
-        self.problems.add(self.connection_tracker.problems, is_private=True)
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
 
     # Start and stop
 
     def start(
-        self, engine: Engine, *, waits_until_secured: bool = False, bootstraps_secured: bool = False
+        self,
+        engine: Engine,
+        peers: PeerNodes,
+        *,
+        waits_until_secured: bool = False,
+        bootstraps_secured: bool = False,
     ) -> None:
-        """Attach the log engine, start serving, and restart the leases of this node's sessions."""
-        self._engine = engine
+        """Attach the log and the peers, start serving, and restart the leases of own sessions."""
+        self._engine, self.peers = engine, peers
         self.startup = Startup(
             self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
         )
@@ -145,19 +144,8 @@ class Node:
         if self.audit_trail is not None:
             self.audit_trail.resume(engine.member_status.last)
         self.changed()
-        self._liveness.reconcile(self.clock())
+        self.liveness.reconcile(self.clock())
         self.ticker.start()
-
-    def attach_peers(self, peers: PeerNodes) -> None:
-        """Set the interface to the other nodes.
-
-        ``peers`` cannot be a constructor argument, because creating it requires this node to exist.
-        """
-        self.peers = peers
-
-    def set_expirer(self, is_expirer: bool) -> None:
-        """Record whether this node was elected to expire sessions (etcd engine only)."""
-        self.is_expirer = is_expirer
 
     def mark_secured(self) -> None:
         """Record that the registry is now secured, so that the node can start accepting clients."""
@@ -175,7 +163,7 @@ class Node:
         elif self.writes.reserve is None:
             self.writes.reserve = Reserve(engine.has_room)
         if self.writes.changed(engine):
-            self._liveness.leads(self.clock())
+            self.liveness.leads(self.clock())
 
     async def hand_over(self) -> None:
         """Transfer leadership before a planned shutdown, so that the cluster needs no election.
@@ -183,20 +171,19 @@ class Node:
         The node also starts to fail readiness checks, so that no new clients are routed to it.
         """
         self._is_leaving = True
-        if self.peers is not None:
-            with contextlib.suppress(WaypostError):
-                await self.peers.hand_over()
+        with contextlib.suppress(WaypostError):
+            await self.peers.hand_over()
 
     async def stop(self) -> None:
         """Reject new requests, wait for the writes that are in progress, and close the log."""
         self.is_stopping = True
+        self.liveness.stop()
         for callback in self.on_stop:
             callback()
         self.ticker.stop()
         if self._engine is not None:
             self.writes.flush()
-            if self.peers is not None:
-                await self.peers.close()
+            await self.peers.close()
             await self._engine.stop()
         await self.keys.close()
         if self.audit_trail is not None:
@@ -223,27 +210,28 @@ class Node:
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size)
 
+    def _send_frame(self, nid: int, kind: int, body: bytes) -> bool:
+        return self.peers.send_frame(nid, kind, body)
+
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
         applied = self.replica.committed(index, payload, request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied, self.catalog)
-        self._liveness.applied(applied)
+        self.liveness.applied(applied)
         self.expired_instances.applied(applied)
         if applied.attributed and self.audit_trail is not None:
             self.audit_trail.applied(index, applied)
         if applied.has_new_access:
             self._notify_access_change()
 
-    def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
-        """Handle a failed write or read.
+    def write_failed(self, write_id: int, error: WaypostError, *, is_certain: bool) -> None:
+        """Retry or fail a batch. Unless ``is_certain`` is true, it may still be applied."""
+        self.writes.refused(write_id, error, is_certain=is_certain)
 
-        If ``is_certain`` is false, the outcome is unknown and the write may still be applied.
-        """
-        if request_id < 0:
-            self.freshness.reads.refused(request_id, error)
-        else:
-            self.writes.refused(request_id, error, is_certain=is_certain)
+    def read_failed(self, read_id: int, error: WaypostError) -> None:
+        """Retry or fail the linearizable reads that are waiting for this barrier."""
+        self.freshness.reads.refused(read_id, error)
 
     def caught_up(self, request_id: int) -> None:
         """Complete the linearizable reads that are waiting for this request id."""
@@ -274,7 +262,7 @@ class Node:
         self.expired_instances.clear()
         self.observers.restored(before, catalog)
         self._notify_access_change()
-        self._liveness.reconcile(self.clock())
+        self.liveness.reconcile(self.clock())
         self.settled()
 
     def _notify_access_change(self) -> None:
@@ -298,47 +286,7 @@ class Node:
         """The keys that verify operator tokens. The first key is also used to sign new tokens."""
         return self.keys.operator_keys
 
-    def left_ms(self, until_ms: int) -> int:
-        """Return the milliseconds until a deadline in cluster time, or 0 if ``until_ms`` is 0.
-
-        If there is a deadline, the result is at least 1, even if the deadline has passed.
-        """
-        return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
-
-    def has_passed(self, until_ms: int) -> bool:
-        """Return True if a deadline in cluster time has passed."""
-        return until_ms <= self.writes.cluster_ms(self.clock())
-
-    def tokens_left_ms(self) -> dict[str, int]:
-        """Return the milliseconds until the last token of each identity expires.
-
-        Identities that have a token without an expiration time are omitted, and so are workloads,
-        which renew their tokens themselves.
-        """
-        table = self.catalog.identities
-        return {
-            name: self.left_ms(max(credential.until_ms for credential in identity.credentials))
-            for name, identity in (table.by_name.items() if table.next_end_ms else ())
-            if identity.credentials
-            and not rule_name_of(name)
-            and all(credential.until_ms for credential in identity.credentials)
-        }
-
     # Freshness
-
-    @property
-    def sessions(self) -> OwnedSessions:
-        """The sessions that this node keeps alive."""
-        return self._liveness.sessions
-
-    @property
-    def eviction_pause(self) -> EvictionPause:
-        """The pause that keeps instances registered while many providers are silent."""
-        return self._liveness.pause
-
-    @property
-    def leases_expired(self) -> int:
-        return self._liveness.expired
 
     @property
     def revision(self) -> Revision:
@@ -373,7 +321,7 @@ class Node:
 
     def disconnected(self, connection: SessionConnection, session: str) -> None:
         """Start the grace period of a session whose connection has broken."""
-        self._liveness.disconnected(connection, session, self.clock())
+        self.liveness.disconnected(connection, session, self.clock())
 
     def own_session(
         self,
@@ -400,36 +348,19 @@ class Node:
             return None
         return None if held.is_expiring else held
 
-    def sessions_of(self, name: str) -> list[Session]:
-        """Return the sessions that the named node owns."""
-        return list(self.catalog.sessions.of_node(name))
-
-    def now_ns(self) -> int:
-        """Return the time on this node's monotonic clock."""
-        return self.clock()
-
-    def last_contact_ns(self, name: str) -> int:
-        """Return the time of the last message from the named node, or 0 if there was none."""
-        return 0 if self.peers is None else self.peers.last_contact_ns(name)
-
-    def move_clients(self) -> None:
-        """Redirect this node's clients to another node."""
-        self.clients.move_all()
-
     def tick(self) -> None:
         """Run the node's periodic work."""
         now = self.clock()
         self.problems.tick(now)
         self.freshness.tick(now)
-        self._liveness.tick(now)
+        self.liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
-        self.connection_tracker.tick(now)
         if self.expired_instances:
             self.expired_instances.forget_old(self.writes.cluster_ms(now))
         self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()
-        if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:
+        if self.clients.is_rebalance_due(now) and self.is_ready()[0]:
             self.clients.rebalance(self.peers, now)
         self.observers.tick(now, self.catalog)
         for callback in self.on_tick:
@@ -459,7 +390,7 @@ class Node:
             yield NodeProblem("ComponentDown", "critical", hung_reason, "disk")
 
     def _describe_cut_off(self) -> str:
-        if self.peers is not None and self.peers.removal:
+        if self.peers.removal:
             return f"{self.peers.removal} Stop this node and erase its data directory."
         text = f"{self.freshness.describe_silence()} Writes fail, and reads may be out of date."
         if self.catalog.mode == "open":
@@ -489,7 +420,8 @@ class Node:
 
         That node is the leader, or the elected expirer on the etcd engine.
         """
-        return self.is_expirer if self.engine.status.role == "member" else self.leader == self.name
+        engine = self.engine
+        return engine.is_expirer if engine.status.role == "member" else self.leader == self.name
 
     @property
     def engine(self) -> Engine:

@@ -1,6 +1,6 @@
 """The interfaces through which the log, the node and its APIs reach other nodes.
 
-The ``cluster`` package implements them.
+The ``cluster`` package implements them, and so does ``no_peers`` for a node that runs in memory.
 """
 
 import asyncio
@@ -41,8 +41,6 @@ class PeerSecurity(Protocol):
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]: ...
 
-    async def unsecured_clients(self, insecure_reason: str) -> list[str]: ...
-
     async def admit(self, invited: Invited, address: str) -> Admitted: ...
 
 
@@ -55,6 +53,10 @@ class Channel(Protocol):
 
     async def call(self, name: str, body: bytes, within_s: float = ...) -> bytes:
         """Send a message to the named node and return its response, or raise ``Unavailable``."""
+        ...
+
+    async def call_all(self, body: bytes) -> list[bytes]:
+        """Return the responses of all connected nodes, or raise ``Unavailable`` if one fails."""
         ...
 
     def broadcast(self, body: bytes) -> None:
@@ -72,6 +74,11 @@ class PeerChannels(Protocol):
 
 class PeerNodes(PeerChannels, Protocol):
     """The peer operations that a node and its APIs use."""
+
+    @property
+    def are_possible(self) -> bool:
+        """Whether other nodes can join. This is False only for a node that runs in memory."""
+        ...
 
     @property
     def security(self) -> PeerSecurity: ...
@@ -108,6 +115,14 @@ class PeerNodes(PeerChannels, Protocol):
 
     async def call_owner(self, name: str, session: str) -> None:
         """Forward a session renewal to the node that owns the session."""
+        ...
+
+    def send_frame(self, nid: int, kind: int, body: bytes) -> bool:
+        """Send a frame with forwarded writes. Return False if the node is not connected."""
+        ...
+
+    def clock_offset_s(self) -> float:
+        """Return how far the median of the members' wall clocks is ahead of this node's."""
         ...
 
     def members(self) -> list[MemberView]:

@@ -4,8 +4,6 @@ from typing import Final
 
 import msgspec
 
-from waypost._server.registry.auth.limits import Limits
-
 KEYS_BYTES_MAX: Final = 256 << 20
 """The default size limit of the key-value store.
 
@@ -31,5 +29,3 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     has_users_certificate: bool = False
     """Whether the TLS listeners use an operator-provided certificate instead of the built-in one.
     """
-    limits: Limits = msgspec.field(default_factory=Limits)
-    """The per-identity limits."""

@@ -63,7 +63,7 @@ async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatc
 
 async def test_usage_counters_of_revoked_identities_are_freed() -> None:
     async with running_server() as server:
-        tracker = server.node.connection_tracker
+        tracker = server.registry.connection_tracker
         for number in range(ROUNDS):
             revoked = Mock(has_token=True)
             revoked.identity.name, revoked.identity.grants.admin = f"job-{number}", False

@@ -25,7 +25,7 @@ from waypost._server.catalog import routing
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables import routing as routing_table
-from waypost._server.registry.auth.audit_log import AuditTrail
+from waypost._server.registry.audit.trail import AuditTrail
 
 SPLIT = RoutingRule({"1": 95.0, "2": 5.0})
 ADMIN = ActFor(OPERATOR, 0)

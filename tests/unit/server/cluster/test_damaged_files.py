@@ -50,7 +50,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     async def fill() -> None:
         server = server_on(path)
         await server.start()
-        operator = OperatorPrincipal(server.node, protocol="cluster")
+        operator = OperatorPrincipal(server.node.writes, protocol="cluster")
         await write_for(server.node, operator, [PutKey("before", b"1")])
         assert isinstance(server.node.engine, MemberEngine)
         await server.node.engine.snapshot()

@@ -55,7 +55,6 @@ async def test_secured_node_rejects_peers_without_the_secret(
         await cluster.launch(secret_file=secret_file if is_secured else "")
         await cluster.register("a", "before")
         node = cluster.up["a"].node
-        assert node.peers is not None
         request = BootstrapRequest(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
         response = await send_first_frame(
             cluster.addresses["a"], BOOTSTRAP, peer_frames.encode(request)

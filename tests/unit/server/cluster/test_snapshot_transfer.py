@@ -27,9 +27,14 @@ class TransferHarness:
         self.staged: list[tuple[int, SnapshotMeta, Epoch]] = []
         self.chunks_sent = 0
         self.is_lost: Callable[[int, bytes], bool] = lambda kind, body: False
+        self.is_allowed: Callable[[], bool] = lambda: True
         self.set_sender(1, chunks)
         self.receiver = SnapshotReceiver(
-            self.store, self._to_sender, lambda *output: self.staged.append(output), str
+            self.store,
+            self._to_sender,
+            lambda *output: self.staged.append(output),
+            str,
+            is_allowed=lambda: self.is_allowed(),  # noqa: PLW0108
         )
 
     def set_sender(self, nid: int, chunks: list[bytes]) -> None:
@@ -198,7 +203,7 @@ async def test_corrupt_chunk_fails_the_transfer() -> None:
 
 async def test_busy_receiver_refuses_a_transfer() -> None:
     transfer = TransferHarness(chunks_of(1, 1000))
-    transfer.receiver.is_allowed = lambda: False
+    transfer.is_allowed = lambda: False
 
     assert not await transfer.send()
     await transfer.close()
@@ -210,7 +215,7 @@ async def test_sending_the_same_snapshot_again_backs_off(
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.0, 0.05, 0.1))
     transfer = TransferHarness(chunks_of(1, 1000))
-    transfer.receiver.is_allowed = lambda: is_accepted
+    transfer.is_allowed = lambda: is_accepted
     clock = asyncio.get_running_loop().time
 
     for delay in (0.0, 0.05, 0.1, 0.1):

@@ -15,7 +15,7 @@ async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> 
         nodes = {name: server.node for name, server in world.up.items()}
         async with asyncio.timeout(20):
             while not all(
-                node.peers and len(node.peers.builds()) == (4 if name in "abc" else 3)
+                len(node.peers.builds()) == (4 if name in "abc" else 3)
                 for name, node in nodes.items()
             ) or not all(node.catalog.service("orders") for node in nodes.values()):
                 await asyncio.sleep(0.02)

@@ -397,7 +397,7 @@ async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:
     await harness.registry.write(
         [PutIdentity(name, Grants(), each) for name, each in hashes.items()]
     )
-    odd, other = (Principal(harness.node, each) for each in hashes.values())
+    odd, other = (Principal(harness.node.writes, each) for each in hashes.values())
     flood: list[Command] = [SetHealth("x", "1", "passing", "x" * 500)] * 500
     await fill_disk(harness)
 

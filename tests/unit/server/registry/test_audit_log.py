@@ -27,8 +27,8 @@ from waypost._protocol.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
-from waypost._server.registry.auth import audit_log
-from waypost._server.registry.auth.audit_log import AuditTrail, time_text
+from waypost._server.registry.audit import trail as audit_log
+from waypost._server.registry.audit.trail import AuditTrail, time_text
 from waypost.model import Instance
 
 BY = ActFor("operator", 0, "http", "10.0.0.7")

@@ -60,21 +60,28 @@ class Cluster:
         self.lost: set[str] = set()
         self._proposed: list[tuple[list[Command], Any]] = []
         self._providers = 0
-        self.owners = {name: self._owner(name) for name in "abc"}
-        self.nodes = {name: Liveness(owner) for name, owner in self.owners.items()}
+        self.writes = {name: self._write_queue(name) for name in "abc"}
+        self.nodes = {name: self._liveness(name) for name in self.writes}
 
-    def _owner(self, name: str) -> Any:
+    def _write_queue(self, name: str) -> Any:
         def offer(part: bytes, listener: Any, _: int) -> None:
             self._proposed.append((decode_part(part), listener))
 
         return SimpleNamespace(
-            name=name,
             catalog=self.catalog,
-            writes=SimpleNamespace(
-                offer=offer, leads=name == "a", leader_nid=1, cluster_clock=ClusterClock(lambda: 0)
-            ),
-            is_cut_off=False,
-            now_ns=lambda: self.now_ns,
+            offer=offer,
+            leads=name == "a",
+            leader_nid=1,
+            cluster_clock=ClusterClock(lambda: 0),
+        )
+
+    def _liveness(self, name: str) -> Liveness:
+        return Liveness(
+            name,
+            self.writes[name],
+            lambda: self.now_ns,
+            is_cut_off=lambda: False,
+            move_clients=lambda: None,
             last_contact_ns=lambda other: 0 if other in self.lost else self.now_ns,
         )
 
@@ -116,7 +123,7 @@ class Cluster:
                 listener.completed(0, 0, [])
 
     def restart(self, name: str) -> None:
-        self.nodes[name] = Liveness(self.owners[name])
+        self.nodes[name] = self._liveness(name)
         self.nodes[name].reconcile(self.now_ns)
 
     def renew(self, offsets_s: dict[Provider, int], interval_s: int, seconds: int) -> None:
@@ -258,7 +265,7 @@ def test_pause_keeps_its_bound_across_a_leader_change() -> None:
     cluster.nodes["a"].leads(cluster.now_ns)
     cluster.run(200)
 
-    cluster.owners["a"].writes.leads, cluster.owners["b"].writes.leads = False, True
+    cluster.writes["a"].leads, cluster.writes["b"].leads = False, True
     cluster.nodes["b"].leads(cluster.now_ns)
     cluster.run(PAUSE_S - 200)
     assert cluster.usable("orders") == 3

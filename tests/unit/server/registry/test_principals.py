@@ -1,7 +1,6 @@
 """A principal's writes are authorized, and have the same effect on every node."""
 
 import asyncio
-from collections.abc import Sequence
 
 import pytest
 
@@ -23,17 +22,16 @@ PAY = Instance("pay", "1", "10.0.0.1", 80)
 class SecuredNode:
     """A node whose identity ``pay`` may register only the service ``pay``."""
 
-    operator_keys: Sequence[bytes] = ()
-
     def __init__(self) -> None:
         self.catalog = Catalog()
         allow = PutIdentity("pay", Grants(register=("pay",)), sha256_of("token"))
         apply_entry(self.catalog, 1, LogBatch(1, [[allow, Secure("fingerprint")]]))
         self.replica = Replica(self.catalog)
-        self.writes = WriteQueue(self.replica, lambda: 0, lambda: 0, asyncio.get_running_loop())
+        self.writes = WriteQueue(
+            self.replica, lambda: 0, lambda: 0, asyncio.get_running_loop(), lambda *_: False
+        )
         self.writes.leads = True
-        self.offer = self.writes.offer
-        self.pay = Principal(self, sha256_of("token"))
+        self.pay = Principal(self.writes, sha256_of("token"))
 
 
 async def test_leader_stores_the_values_that_followers_decode() -> None:

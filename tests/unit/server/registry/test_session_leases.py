@@ -190,10 +190,17 @@ def test_disconnected_session_gets_a_whole_lease_after_an_outage() -> None:
 def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     is_cut_off: bool, left_s: int
 ) -> None:
-    node = Mock(catalog=Catalog(), is_cut_off=True, now_ns=int, writes=Mock(leads=False))
-    node.name = "here"
-    attach(node.catalog, Attach("s", "here", 9_000, 2_000))
-    liveness, connection = Liveness(node), Connection()
+    node, connection = Mock(is_cut_off=True), Connection()
+    writes = Mock(catalog=Catalog(), leads=False)
+    attach(writes.catalog, Attach("s", "here", 9_000, 2_000))
+    liveness = Liveness(
+        "here",
+        writes,
+        int,
+        is_cut_off=lambda: node.is_cut_off,
+        last_contact_ns=node.last_contact_ns,
+        move_clients=node.move_clients,
+    )
     held = liveness.sessions.attached(
         "s", 1, ttl_ms=9_000, grace_ms=2_000, connection=connection, now_ns=0
     )

@@ -173,7 +173,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
             "", "", Check("disk", kind="manual"), node=SECRET, output=SECRET, status="passing"
         )
         await features.checks.put(SECRET, "i", check, status="warning")
-        principal = OperatorPrincipal(node)
+        principal = OperatorPrincipal(node.writes)
         principal.identity = Identity("web", Grants(resolve=("web",)), 1)
         principal.is_limited = True
         yield features, registry.view(principal)

@@ -39,9 +39,8 @@ class RefusingLog:
         self.soon: list[Callable[[], None]] = []
         self.later: list[Callable[[], None]] = []
         self.replica = Replica(Catalog())
-        self.writes = WriteQueue(self.replica, lambda: 0, lambda: 0, self)
+        self.writes = WriteQueue(self.replica, lambda: 0, lambda: 0, self, self.send)
         self.sent: list[tuple[int, int, bytes]] = []
-        self.writes.forwarding.send = self.send
 
     def append(self, payload: bytes, request_id: int) -> None:
         self.refused += 1

@@ -86,7 +86,7 @@ class _FirstBytes(asyncio.Protocol):
             transport.write(server.connection_string(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:
-            operator = OperatorPrincipal(server.node, protocol=SOCKET, uid=uid)
+            operator = OperatorPrincipal(server.node.writes, protocol=SOCKET, uid=uid)
             connection = HttpConnection(server.http.connections, operator=operator)
             transport.set_protocol(connection)
             connection.connection_made(transport)

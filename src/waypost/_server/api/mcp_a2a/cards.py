@@ -8,7 +8,7 @@ import msgspec
 from waypost._protocol.mcp_a2a.descriptions import HTTP_BINDINGS, without_nulls
 from waypost._protocol.mcp_a2a.server_json import Input
 from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, reversed_domain
-from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.audit.trail import time_text
 
 Card = dict[str, Any]
 SERVER_CARD: Final = "application/mcp-server-card+json"

@@ -27,7 +27,7 @@ from waypost._server.api.mcp_a2a.app import (
 from waypost._server.api.mcp_a2a.cards import Card, server_json
 from waypost._server.api.mcp_a2a.directory import Directory
 from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing
-from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
 

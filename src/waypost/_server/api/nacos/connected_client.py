@@ -112,7 +112,7 @@ class ConnectedClients:
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_ticking = self._is_closed = False
         node.on_new_access.append(self._reauthorize)
-        node.files.refused[NACOS] = 0
+        registry.files.refused[NACOS] = 0
         registry.metrics.add(self._metrics)
 
     async def close(self) -> None:
@@ -129,7 +129,7 @@ class ConnectedClients:
             client.send_away()
 
     def admit(self, client: "ConnectedClient") -> None:
-        if self._is_closed or not self.node.files.admit(NACOS):
+        if self._is_closed or not self.registry.files.admit(NACOS):
             raise Unavailable("This node is not accepting new connections.")
         self.open.add(client)
         if not self._is_ticking:
@@ -196,7 +196,7 @@ class ConnectedClient(GrpcConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.client_info = self._node.connection_tracker.enter_by(NACOS, transport)
+        self.client_info = self._clients.registry.connection_tracker.enter_by(NACOS, transport)
         try:
             self.client_info.count_as_unauthenticated()
             self._clients.admit(self)

@@ -55,7 +55,7 @@ class NacosServer:
     def start_tls(
         self, https_port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> None:
-        self._node.connection_tracker.ways_to_tls[NACOS] = (
+        self.clients.registry.connection_tracker.ways_to_tls[NACOS] = (
             f"Enable TLS and use port {https_port}, and configure the client to trust "
             "the certificate printed by 'waypost ca'."
         )

@@ -54,6 +54,7 @@ class NativeConnection(FramedConnection):
         "_on_open",
         "_opened_ns",
         "_reader",
+        "_registry",
         "_unfinished_bytes",
         "handler",
         "is_going_away",
@@ -71,6 +72,7 @@ class NativeConnection(FramedConnection):
         """Create a connection. ``on_close`` is also called if another protocol takes it over."""
         super().__init__(node.clock)
         self._node = node
+        self._registry = features.registry
         self._agent_apis = agent_apis
         self._on_open, self._on_close = on_open, on_close
         self._reader = FrameReader(REQUEST_BYTES_MAX)
@@ -86,7 +88,7 @@ class NativeConnection(FramedConnection):
         self.transport = cast("asyncio.Transport", transport)
         self._is_open = True
         self.is_tls = transport.get_extra_info("ssl_object") is not None
-        self.client_info = self._node.connection_tracker.enter_by(NATIVE, transport)
+        self.client_info = self._registry.connection_tracker.enter_by(NATIVE, transport)
         self._on_open(self)
         self._node.clients.connected()
 
@@ -225,7 +227,7 @@ class NativeConnection(FramedConnection):
         Return True if the frame was handled here.
         """
         peers, transport = self._node.peers, self.transport
-        if peers is None or transport is None:
+        if transport is None:
             return False
         kind, frame_id, body = frames[0]
         if kind == PEER_HELLO:
@@ -256,7 +258,7 @@ class NativeConnection(FramedConnection):
         whether a connection is from such a node. This check therefore runs after the first frame
         has arrived, or after the connection has been idle for a while.
         """
-        if not self._is_open or self._node.files.admit("native"):
+        if not self._is_open or self._registry.files.admit("native"):
             return False
         self.hang_up(
             Overloaded(

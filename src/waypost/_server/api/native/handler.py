@@ -41,6 +41,7 @@ from waypost._server.features.traffic.reports import validate_report
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
+from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.validation import validate_sizes
@@ -439,7 +440,7 @@ class RequestHandler:
             wire.DEADLINE_MS,
             self._node.native_addresses,
             self._node.leader,
-            0 if self._principal is None else self._node.left_ms(self._principal.until_ms),
+            0 if self._principal is None else left_ms(self._node, self._principal.until_ms),
             self._reads.site_names,
             self._node.age_ms if self._node.is_cut_off else 0,
             self._node.settings.public_host if is_loopback(self._client_address) else "",
@@ -468,7 +469,7 @@ class RequestHandler:
         The response contains the cluster secret, so the request must arrive over TLS.
         """
         peers, address = self._node.peers, self._client_address
-        if peers is None or not self._connection.is_tls or self._tasks:
+        if not peers.are_possible or not self._connection.is_tls or self._tasks:
             raise ProtocolViolation(
                 "An invite must be sent over TLS to a node with a data directory, with no "
                 "other request in progress."

@@ -146,7 +146,7 @@ class NativeServer:
         self.shut()
         peers = self._node.peers
         self._to_notify = self.connections
-        if peers is not None and peers.are_reachable:
+        if peers.are_reachable:
             await self._until_gone()
         else:
             self._send_going(len(self._to_notify))

@@ -117,14 +117,14 @@ class XdsServer:
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", clients.request_certificate)
         self._front, self._certificates = (
-            TlsFront(self._node.connection_tracker, inner_port, context),
+            TlsFront(self._registry.connection_tracker, inner_port, context),
             clients,
         )
         self._node.keys.on_change.append(self._front.verify_again)
         self._listener = TlsListener(
             listen(self._host, port), handshakes, context, self._front.make_protocol
         )
-        self._node.connection_tracker.ways_to_tls["xds"] = (
+        self._registry.connection_tracker.ways_to_tls["xds"] = (
             f"Use port {self._listener.address[1]}. Run 'waypost xds-bootstrap --tls DIR' to "
             "generate the client configuration."
         )
@@ -137,7 +137,7 @@ class XdsServer:
 
             return grpc.stream_stream_rpc_method_handler(handle)
 
-        connections_max = self._node.files.max // _FILES_SHARE
+        connections_max = self._registry.files.max // _FILES_SHARE
         options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
         server = grpc.aio.server(options=options)
         methods = {name: handler(kind) for name, kind in METHODS.items()}
@@ -183,7 +183,7 @@ class XdsServer:
                 host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
                 is_near = is_loopback(host) or host == self._host
                 client_info, shown = (
-                    self._node.connection_tracker.enter("xds", host, is_exposed=not is_near),
+                    self._registry.connection_tracker.enter("xds", host, is_exposed=not is_near),
                     b"",
                 )
                 at_end.callback(client_info.leave)

@@ -10,6 +10,7 @@ from typing import Final
 
 from waypost._consensus.core.external import ExternalCore
 from waypost._protocol.commands import Command, encode_batch, encode_part
+from waypost._server.catalog.tables.sessions import Session
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.node_leases import Guard, NodeLeases
 from waypost._server.engine.etcd.snapshots import is_due, write_snapshot
@@ -57,7 +58,7 @@ class Expirer:
         """The reason why this node's latest snapshot failed, or "" if it succeeded."""
         self._retry_at_ns = 0
         owners = NodeSessions(
-            self._owner_names, node.sessions_of, self._count_of, self._last_contact_ns
+            self._owner_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
         self._due: list[Command] = []
         self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.eviction_pause)
@@ -70,7 +71,6 @@ class Expirer:
             if guard != self._node_leases.guard:
                 guard = self._node_leases.guard
                 self._lost_nodes.begin(self._clock())
-            self._node.set_expirer(guard is not None)
             if guard is None:
                 self.snapshot_failure = ""  # Another node is responsible for snapshots now.
                 continue
@@ -97,6 +97,9 @@ class Expirer:
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
             payload = encode_batch(self._node.catalog.now_ms, [part])
             self._log.append(payload, 0, guard=guard)
+
+    def _sessions_of(self, name: str) -> list[Session]:
+        return list(self._node.catalog.sessions.of_node(name))
 
     def _count_of(self, name: str) -> int:
         return self._node.catalog.sessions.count_of_node(name)

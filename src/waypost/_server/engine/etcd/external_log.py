@@ -137,6 +137,10 @@ class EtcdEpoch:
         return self.log.has_quorum and self._me.node.name in self.node_leases.alive
 
     @property
+    def is_expirer(self) -> bool:
+        return self.node_leases.guard is not None
+
+    @property
     def syncs(self) -> tuple[int, float]:
         return self.log.transactions
 

@@ -7,6 +7,8 @@ admin is created.
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
 from waypost._protocol.commands import (
     AddCredential,
     Command,
@@ -29,12 +31,13 @@ from waypost._protocol.identities import (
     validate_identity_name,
 )
 from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
-from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
+from waypost._protocol.wire import AccessRequest, AccessState, IdentityView, encode
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
+from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.peer_interfaces import PeerSecurity
+from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Denied, Invalid, Rejected
 
@@ -44,14 +47,19 @@ INVITE_MS: Final = 3_600_000
 One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
 """
 
+_decode_texts: Final = msgspec.msgpack.Decoder(list[str]).decode
+
 
 class IdentityOperations:
     """The identity and security operations that a node exposes to its APIs."""
 
-    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
+    def __init__(
+        self, registry: NodeRegistry, peers: PeerChannels, issuers: TrustedIssuers
+    ) -> None:
         self._registry = registry
         self._node = registry.node
         self._issuers = issuers
+        self._unsecured = peers.channel("list unsecured clients", self._list_unsecured)
 
     async def handle(self, request: AccessRequest) -> AccessState:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
@@ -84,7 +92,7 @@ class IdentityOperations:
                 )
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
-        left_ms = node.tokens_left_ms()
+        left_ms = tokens_left_ms(node)
         views = [
             self._view(each, left_ms.get(name, -1))
             for name, each in sorted(known.items())
@@ -132,16 +140,16 @@ class IdentityOperations:
     # Changing the security mode
 
     async def _secure(self, request: AccessRequest) -> list[str]:
-        security = self._security()
+        security = self._node.peers.security
         if not request.anyway:
-            _refuse_lockout(await security.unsecured_clients("without TLS"))
+            await self._refuse_lockout("without TLS")
         return await security.secure(may_send=request.sends_secret)
 
     async def _enforce(self, request: AccessRequest) -> None:
         node = self._node
-        if node.peers is not None and not node.catalog.identities.is_enforced:
+        if node.peers.are_possible and not node.catalog.identities.is_enforced:
             if node.catalog.mode == "mixed" and not request.anyway:
-                _refuse_lockout(await node.peers.security.unsecured_clients(""))
+                await self._refuse_lockout("")
             if not node.fingerprint or node.catalog.trust.is_reopened:
                 raise Rejected(
                     "The nodes of this registry do not authenticate each other yet. Run 'waypost "
@@ -165,7 +173,7 @@ class IdentityOperations:
     # The cluster secret
 
     async def _change_trust(self, request: AccessRequest) -> list[str]:
-        security = self._security()
+        security = self._node.peers.security
         if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
             raise Rejected(
                 "This registry does not use a cluster secret. Run 'waypost secure' first."
@@ -183,13 +191,19 @@ class IdentityOperations:
             await self._commit(FinishRotation())
         return []
 
-    def _security(self) -> PeerSecurity:
-        if self._node.peers is None:
+    async def _refuse_lockout(self, insecure_reason: str) -> None:
+        """Raise ``Rejected`` if any node has clients that lack a token or TLS for this reason."""
+        clients = self._registry.connection_tracker.unsecured(insecure_reason)
+        for response in await self._unsecured.call_all(insecure_reason.encode()):
+            clients += _decode_texts(response)
+        if clients:
             raise Rejected(
-                "This node has no data directory, so it cannot store or share a secret. Start it "
-                "with --data-dir or --secret-file."
+                f"This change would lock out clients: {'; '.join(clients)}. Give them connection "
+                "strings first, or pass --anyway."
             )
-        return self._node.peers.security
+
+    async def _list_unsecured(self, insecure_reason: bytes) -> bytes:
+        return encode(self._registry.connection_tracker.unsecured(insecure_reason.decode()))
 
     async def _commit(self, *commands: Command) -> int:
         done = await self._registry.write(list(commands))
@@ -219,14 +233,6 @@ def _require_operator(what: str) -> None:
         raise Denied(
             f"A token is not sufficient to {what}. Use --secret-file FILE, or --data-dir DIR on a "
             "node's machine."
-        )
-
-
-def _refuse_lockout(clients: list[str]) -> None:
-    if clients:
-        raise Rejected(
-            f"This change would lock out clients: {'; '.join(clients)}. Give them connection "
-            "strings first, or pass --anyway."
         )
 
 

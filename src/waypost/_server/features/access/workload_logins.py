@@ -28,6 +28,7 @@ from waypost._server.catalog.identities import identity_shortage, login_shortage
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import network_of
@@ -92,7 +93,7 @@ class WorkloadLogins:
             )
             unwrap((await self._registry.write_as_node([command])).outcomes[0])
         client.note("jwt-log-in", subject, by=identity)
-        return LoginToken(token, node.left_ms(until_ms), identity)
+        return LoginToken(token, left_ms(node, until_ms), identity)
 
     async def log_out(self) -> None:
         """End the current principal's token, or raise ``Denied`` if it is not from a login."""

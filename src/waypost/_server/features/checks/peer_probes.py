@@ -55,7 +55,7 @@ class PeerProbes:
 
     def can_request(self, check: Check) -> bool:
         """Return True if the check's probes may run on other members."""
-        return self._node.peers is not None and is_remote(check)
+        return self._node.peers.are_possible and is_remote(check)
 
     async def request(self, member: NodeName, key: CheckKey, check: Check) -> ProbeResult | None:
         """Return the result of a probe by another member, or None if the member cannot run it."""

@@ -251,14 +251,8 @@ class CheckRunner:
 
     def _live_members(self) -> tuple[str, ...]:
         node = self._node
-        try:
-            members = node.engine.status.members
-        except WaypostError:
-            return self._living
         peers = node.peers
-        self._members = members
-        if peers is None:
-            return (node.name,)
+        self._members = members = node.engine.status.members
         now = node.clock()
         return tuple(
             name
@@ -601,7 +595,7 @@ class CheckRunner:
         That is possible if a member fell silent shortly before the check's deadline.
         """
         node, (service, instance_id, machine, _) = self._node, entry.key
-        if node.peers is None or is_agent_session(entry.state):
+        if is_agent_session(entry.state):
             return False
         machine = machine or node.catalog.services.record((service, instance_id)).instance.node
         if agent_session(node.catalog.checks.of_node(machine)) is None:

@@ -68,7 +68,7 @@ class Monitor:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
-        self._expired = RecentIncrease(lambda: node.leases_expired)
+        self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
         self._down: set[ServiceName] = set()
         self._scan = self._scan_changed()

@@ -13,10 +13,12 @@ from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._protocol.problems import KINDS
+from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.fd_limits import Files
 
 SERVICES_MAX: Final = 500
 """The maximum number of services for which per-service metrics are exported.
@@ -28,13 +30,13 @@ The limit bounds label cardinality. If there are more services, the least health
 def metrics_of(registry: NodeRegistry) -> list[Metric]:
     """Return the node, consensus and process metrics."""
     node, status = registry.node, registry.status()
-    ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
+    ending = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
     return [
         _problem_metric(node),
         *_consensus_metrics(node),
         *_of_process(),
-        metric("waypost_leases_expired_total", node.leases_expired),
+        metric("waypost_leases_expired_total", node.liveness.expired),
         metric("waypost_revision", status.revision),
         metric("waypost_services", status.services),
         metric("waypost_instances", status.instances),
@@ -51,7 +53,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         metric("waypost_hears_majority", float(not node.is_cut_off)),
         metric("waypost_is_leader", float(status.role == "leader")),
         metric("waypost_waiting_commands", node.replica.waiting_commands),
-        *_load_metrics(node),
+        *_load_metrics(node, registry.files),
     ]
 
 
@@ -61,7 +63,7 @@ def _problem_metric(node: Node) -> Metric:
     return metric("waypost_problems", samples)
 
 
-def _load_metrics(node: Node) -> list[Metric]:
+def _load_metrics(node: Node, files: Files) -> list[Metric]:
     """Return the metrics that show how busy the node is and how much work it rejects."""
     syncs, sync_s = node.engine.syncs
     shed: list[tuple[dict[str, str], float]] = [
@@ -75,10 +77,10 @@ def _load_metrics(node: Node) -> list[Metric]:
         metric("waypost_longest_stall_seconds", node.ticker.scheduler.longest_stall_s),
         metric("waypost_watch_coalesced_total", node.observers.watches.coalesced),
         metric("waypost_shed_total", shed),
-        metric("waypost_files_max", node.files.max),
+        metric("waypost_files_max", files.max),
         metric(
             "waypost_connections_refused_total",
-            [({"protocol": protocol}, float(n)) for protocol, n in node.files.refused.items()],
+            [({"protocol": protocol}, float(n)) for protocol, n in files.refused.items()],
         ),
     ]
 
@@ -101,7 +103,7 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
 def _consensus_metrics(node: Node) -> list[Metric]:
     status, trace = node.engine.member_status, node.engine.trace
     voters, count = (
-        [each for each in (node.peers.members() if node.peers else ()) if each.votes],
+        [each for each in node.peers.members() if each.votes],
         len(node.engine.status.members),
     )
     followers = [each for each in voters if each.role == "follower" and status.role == "leader"]

@@ -165,5 +165,5 @@ class NodeReports:
                 return report
             return None
 
-        names = [node.name] if peers is None else [each.name for each in peers.members()]
+        names = [each.name for each in peers.members()] or [node.name]
         return list(filter(None, await asyncio.gather(*map(fetch_report, names))))

@@ -246,7 +246,7 @@ class Diagnostics:
         known: dict[str, tuple[str, bool]] = dict.fromkeys(
             node.engine.status.members, ("member", True)
         )
-        for each in node.peers.members() if node.peers else ():
+        for each in node.peers.members():
             known[each.name] = (
                 each.role if 0 <= each.last_contact_ms < _SILENT_MS else "away",
                 each.votes,

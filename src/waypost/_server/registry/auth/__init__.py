@@ -1,1 +1,1 @@
-"""Authentication, authorization, connection limits and the audit log."""
+"""Authentication, authorization and connection limits."""

@@ -16,18 +16,18 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
-from typing import Final, Protocol, cast
+from typing import Final, cast
 from weakref import WeakValueDictionary
 
 from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
-from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
-from waypost._server.registry.auth.principals import Principal, WritingNode, principal_of
+from waypost._server.registry.auth.principals import Principal, principal_of
+from waypost._server.registry.auth.token_expiry import has_passed, tokens_left_ms
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
+from waypost._server.registry.node import Node
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
@@ -48,28 +48,6 @@ The limit prevents a network scan from exhausting memory.
 """
 _SHOWN_MAX: Final = 20
 """The maximum number of items in a list of warnings. The limit keeps the status output readable."""
-
-
-class ServingNode(WritingNode, Protocol):
-    """The subset of the ``Node`` interface that ``ConnectionTracker`` needs."""
-
-    name: str
-    keys: NodeKeys
-    audit_trail: AuditTrail | None
-
-    @property
-    def is_cut_off(self) -> bool: ...
-
-    def has_passed(self, until_ms: int) -> bool:
-        """Return True if a deadline in cluster time has passed."""
-        ...
-
-    def tokens_left_ms(self) -> dict[str, int]:
-        """Return the milliseconds until each identity's last token expires.
-
-        Identities with a token that never expires are omitted.
-        """
-        ...
 
 
 class ClientInfo:
@@ -150,7 +128,7 @@ class ClientInfo:
         is_local = not self.is_relayed and is_loopback(self.address)
         try:
             if token_hashes and not token:
-                principal: Principal | None = Principal(node, (known or token_hashes)[0])
+                principal: Principal | None = Principal(node.writes, (known or token_hashes)[0])
             else:
                 principal = principal_of(node, token, is_local=is_local)
             if principal is not None and rule_name_of(principal.identity.name):
@@ -171,7 +149,7 @@ class ClientInfo:
         The catalog keeps such a token for a moment after an outage, but only for open connections.
         """
         node = self._all.node
-        if node.has_passed(principal.until_ms) and not node.is_cut_off:
+        if has_passed(node, principal.until_ms) and not node.is_cut_off:
             raise Unauthenticated("The token has expired. Log in again with a current JWT.")
 
     def require_tls(self, principal: Principal | None) -> None:
@@ -321,7 +299,7 @@ class ConnectionTracker:
         limits: Limits,
         files: Files,
         clock: Callable[[], int],
-        node: ServingNode | None = None,
+        node: Node | None = None,
     ) -> None:
         """An agent passes no ``node``. It limits client memory, but does not authenticate."""
         self._node = node
@@ -339,7 +317,7 @@ class ConnectionTracker:
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
     @property
-    def node(self) -> ServingNode:
+    def node(self) -> Node:
         assert self._node is not None, "Only a node authenticates its clients."
         return self._node
 
@@ -460,7 +438,7 @@ class ConnectionTracker:
         ending = [
             f"The token of {name!r} expires in {left_ms / 3_600_000:.0f} h. Run 'waypost "
             f"rotate {name}' if it is still needed."
-            for name, left_ms in node.tokens_left_ms().items()
+            for name, left_ms in tokens_left_ms(node).items()
             if left_ms < WARN_OF_END_MS and not node.is_cut_off
         ]
         return [

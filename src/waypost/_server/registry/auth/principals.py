@@ -10,7 +10,7 @@ again here, and it is retried once.
 
 from collections.abc import Sequence
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -41,9 +41,11 @@ from waypost._server.catalog.permissions import (
     subject_of,
     what_it_does,
 )
-from waypost._server.catalog.state import Catalog
+from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.node import Node
+from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Owner
 from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
 from waypost.model import ServiceName
@@ -63,29 +65,6 @@ UNKNOWN_TOKEN: Final = (
 )
 
 
-class WritingNode(Protocol):
-    """The subset of the ``Node`` interface that ``Principal`` needs."""
-
-    @property
-    def operator_keys(self) -> Sequence[bytes]:
-        """The keys that sign operator tokens."""
-        ...
-
-    @property
-    def catalog(self) -> Catalog: ...
-
-    def offer(
-        self,
-        part: bytes,
-        owner: Owner,
-        request_id: int,
-        origin: Origin | None = None,
-        protocol: str = "",
-    ) -> None:
-        """Queue a write."""
-        ...
-
-
 class Principal:
     """An authenticated identity, together with the token that the client presented."""
 
@@ -93,7 +72,7 @@ class Principal:
         "_acts_for",
         "_allowed",
         "_name",
-        "_node",
+        "_writes",
         "address",
         "identity",
         "is_limited",
@@ -102,9 +81,9 @@ class Principal:
         "usage",
     )
 
-    def __init__(self, node: WritingNode, sha256: bytes, name: str = ANYONE) -> None:
+    def __init__(self, writes: WriteQueue, sha256: bytes, name: str = ANYONE) -> None:
         """Look up the identity by its token hash, or by ``name`` if ``sha256`` is empty."""
-        self._node = node
+        self._writes = writes
         self.sha256 = sha256
         self._name = name
         self.identity: Identity
@@ -145,12 +124,12 @@ class Principal:
 
     def refresh(self) -> None:
         """Reload the identity's grants, or raise ``Unauthenticated`` if the token is invalid."""
-        table = self._node.catalog.identities
+        table = self._writes.catalog.identities
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
-        self.identity, self.is_limited = identity, self._node.catalog.mode != "open"
+        self.identity, self.is_limited = identity, self._writes.catalog.mode != "open"
         self._acts_for = None
         self._allowed.clear()
 
@@ -209,7 +188,7 @@ class Principal:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
             origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
-        self._node.offer(part, write, request_id, origin, protocol)
+        self._writes.offer(part, write, request_id, origin, protocol)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
@@ -221,11 +200,19 @@ class OperatorPrincipal(Principal):
     An operator has all permissions, regardless of the identities in the catalog.
     """
 
-    __slots__ = ("_token", "changes_of_secret")
+    __slots__ = ("_keys", "_token", "changes_of_secret")
 
     def __init__(
-        self, node: WritingNode, token: str = "", *, protocol: str = "", uid: int = NO_USER
+        self,
+        writes: WriteQueue,
+        token: str = "",
+        keys: NodeKeys | None = None,
+        *,
+        protocol: str = "",
+        uid: int = NO_USER,
     ) -> None:
+        """Create the principal. A ``token`` is valid while one of ``keys`` verifies it."""
+        self._keys = keys
         self.changes_of_secret = 0
         """The number of changes to the cluster secret that this operator has in progress.
 
@@ -237,12 +224,13 @@ class OperatorPrincipal(Principal):
 
         The token becomes invalid when the cluster secret that signed it is replaced.
         """
-        super().__init__(node, sha256_of(token))
+        super().__init__(writes, sha256_of(token))
         self.protocol, self.address = protocol, "" if uid == NO_USER else f"uid {uid}"
 
     def refresh(self) -> None:
         needs_token = self._token and not self.changes_of_secret
-        if needs_token and operator_of(self._token, self._node.operator_keys) is None:
+        keys = () if self._keys is None else self._keys.operator_keys
+        if needs_token and operator_of(self._token, keys) is None:
             raise Unauthenticated(UNKNOWN_TOKEN)
         self.identity = _OPERATOR
 
@@ -293,7 +281,7 @@ class _PrincipalWrite(msgspec.Struct):
         self.owner.failed(request_id, error)
 
 
-def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Principal | None:
+def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal | None:
     """Return the principal for a token.
 
     Args:
@@ -311,12 +299,14 @@ def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Pr
     if not token:
         if not identities.is_enforced:
             return None
-        return Principal(node, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE)
+        return Principal(
+            node.writes, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE
+        )
     uid = operator_of(token, node.operator_keys)
     return (
-        Principal(node, sha256_of(token))
+        Principal(node.writes, sha256_of(token))
         if uid is None
-        else OperatorPrincipal(node, token, uid=uid)
+        else OperatorPrincipal(node.writes, token, node.keys, uid=uid)
     )
 
 

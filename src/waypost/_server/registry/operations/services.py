@@ -41,6 +41,8 @@ from waypost._protocol.wire import (
 )
 from waypost._server.catalog.instances import ASSIGNED_MAX
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
@@ -66,6 +68,7 @@ from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import cooperatively, pause
+from waypost._server.transport.fd_limits import Files
 from waypost.errors import (
     Denied,
     Rejected,
@@ -98,9 +101,20 @@ class NodeRegistry:
     """The core operations that one node exposes to its APIs and features."""
 
     def __init__(
-        self, node: Node, sites: Sites | None = None, addresses: Mapping[str, str] | None = None
+        self,
+        node: Node,
+        sites: Sites | None = None,
+        addresses: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
     ) -> None:
-        """Create the operations. ``addresses`` is the server's live table of open ports."""
+        """Create the operations.
+
+        Args:
+            node: A started node.
+            sites: The copies of the other sites, if there are any.
+            addresses: The server's table of open ports, which changes as listeners start.
+            limits: The limits of each identity, or None for the defaults.
+        """
         self.node = node
         self._sites = sites
         self._addresses = {} if addresses is None else addresses
@@ -108,13 +122,17 @@ class NodeRegistry:
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
         """A view without permission checks. Use it only to build caches that all principals share.
         """
-        self.files = node.files
-        self.connection_tracker = node.connection_tracker
+        self.files = Files()
+        self.connection_tracker = ConnectionTracker(
+            limits or Limits(), self.files, node.clock, node
+        )
         self.backups = Backups()
         self.metrics = MetricSources()
         if sites is not None:
             self.metrics.add(sites.metrics)
         node.problems.add(self.rollback.problems)
+        node.problems.add(self.connection_tracker.problems, is_private=True)
+        node.on_tick.append(lambda: self.connection_tracker.tick(node.clock()))
 
     def view(self, principal: Principal | None) -> ReadView:
         """Return a view of this site filtered by a principal's grants, or unfiltered for None."""
@@ -122,7 +140,7 @@ class NodeRegistry:
 
     def anonymous_view(self, identity: str) -> ReadView:
         """Return the view of an identity that needs no token, such as ``dns``."""
-        return self.view(Principal(self.node, b"", identity))
+        return self.view(Principal(self.node.writes, b"", identity))
 
     def visible(self) -> ReadView:
         """Return the read view for the current principal.
@@ -232,7 +250,7 @@ class NodeRegistry:
         session = node.catalog.sessions.find(lease)
         if session is None:
             raise UnknownSession("The session's lease has expired. Register the instance again.")
-        if session.node != node.name and node.peers is not None and not is_suspect:
+        if session.node != node.name and not is_suspect:
             with contextlib.suppress(Unavailable):
                 await node.peers.call_owner(session.node, lease)
                 return
@@ -294,9 +312,6 @@ class NodeRegistry:
         # the write's revision.
         revision = self.visible().record(service, instance_id).revision
         here, peers = self.node.observers.watches.all_seen, self.node.peers
-        if peers is None:
-            watchers, unseen = await here(service, revision, deadline_ms / 1000)
-            return Drained(revision, watchers, unseen)
         (watchers, unseen), (watchers_there, unseen_there) = await asyncio.gather(
             here(service, revision, deadline_ms / 1000),
             peers.all_seen(service, revision, deadline_ms),
@@ -368,16 +383,12 @@ class NodeRegistry:
         if request.operation == "upgrade":
             await node.barrier()
             await node.cluster_version.upgrade(self.write)
-            if peers is not None:
+            if peers.are_possible:
                 return await peers.handle(ClusterRequest("status"))
             # An in-memory node can be upgraded too, but its cluster has no members.
             status, revision = node.engine.status, node.revision
             engine = status.engine, status.epoch, status.released, status.leader
             return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
-        if peers is None:
-            raise Rejected(
-                "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."
-            )
         return await peers.handle(request)
 
     # The node itself

@@ -47,7 +47,7 @@ _Waiter = tuple[float, ReadWaiter]
 class LinearizableReads:
     """Groups linearizable reads into rounds, each of which is confirmed by one log barrier.
 
-    Barriers use negative request ids to distinguish them from writes, whose ids are positive.
+    Barriers count downward from -1, so their request ids never collide with those of writes.
     """
 
     def __init__(self, start_read: Callable[[int], None], timers: Timers) -> None:

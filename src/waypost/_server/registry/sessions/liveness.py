@@ -10,7 +10,8 @@ have been unable to renew anywhere. For the same reason, workloads get time to r
 """
 
 import logging
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import Final
 
 from waypost._protocol.commands import (
     Command,
@@ -22,7 +23,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, rule_name_of
-from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions, SessionConnection
@@ -52,54 +53,40 @@ pointless, because the other nodes are not ready either.
 """
 
 
-class SessionOwner(Protocol):
-    """The subset of the ``Node`` interface that ``Liveness`` needs."""
-
-    @property
-    def name(self) -> str:
-        """The node's name in the catalog."""
-        ...
-
-    @property
-    def catalog(self) -> Catalog: ...
-
-    @property
-    def writes(self) -> WriteQueue: ...
-
-    @property
-    def is_cut_off(self) -> bool:
-        """Whether this node has lost contact with a quorum."""
-        ...
-
-    @property
-    def is_stopping(self) -> bool: ...
-
-    def now_ns(self) -> int:
-        """Return the time on this node's monotonic clock."""
-        ...
-
-    def last_contact_ns(self, name: str) -> int:
-        """Return the time of the last message from the named node, or 0 if there was none."""
-        ...
-
-    def move_clients(self) -> None: ...
-
-
 class Liveness:
     """Expires the sessions that one node is responsible for."""
 
-    def __init__(self, node: SessionOwner) -> None:
-        self.pause = EvictionPause(lambda: node.catalog, node.now_ns)
-        self.sessions = OwnedSessions(node.name, self._propose, self.pause)
-        self._node = node
+    def __init__(
+        self,
+        name: str,
+        writes: WriteQueue,
+        clock: Callable[[], int],
+        *,
+        is_cut_off: Callable[[], bool],
+        last_contact_ns: Callable[[str], int],
+        move_clients: Callable[[], None],
+    ) -> None:
+        """Create the object.
+
+        Args:
+            name: The node's name in the catalog.
+            writes: The node's write queue.
+            clock: The node's monotonic clock, in nanoseconds.
+            is_cut_off: Returns whether the node has lost contact with a quorum.
+            last_contact_ns: Returns the time of the last message from a named node, or 0.
+            move_clients: Redirects the node's clients to other nodes.
+        """
+        self._name, self._writes, self._clock = name, writes, clock
+        self._is_cut_off, self._move_all = is_cut_off, move_clients
+        self._is_stopping = False
+        self.pause = EvictionPause(lambda: writes.catalog, clock)
+        self.sessions = OwnedSessions(name, self._propose, self.pause)
         self.expired = 0
         """The number of sessions that this node has expired."""
-        owners = NodeSessions(
-            self._owner_names, self._sessions_of, self._count_of, node.last_contact_ns
-        )
-        self._lost_nodes = LostNodes(node.name, owners, self._propose, self.pause)
+        owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
+        self._lost_nodes = LostNodes(name, owners, self._propose, self.pause)
         self._was_cut_off = False
-        self._moved_ns = node.now_ns() + STARTING_NS
+        self._moved_ns = clock() + STARTING_NS
         """The time of the last client redirect during the current loss of quorum."""
         self._swept_ns = self._ended_ns = 0
         self._renewals_until_ns = 0
@@ -109,11 +96,15 @@ class Liveness:
         """Start monitoring the other nodes for failures after this node has become the leader."""
         self._lost_nodes.begin(now_ns)
 
+    def stop(self) -> None:
+        """Stop logging the failures of proposed commands, which are expected during a shutdown."""
+        self._is_stopping = True
+
     def reconcile(self, now_ns: int) -> None:
         """Update the tracked sessions to match this node's sessions in the catalog."""
-        own = self._sessions_of(self._node.name)
+        own = self._sessions_of(self._name)
         self.pause.restored(own)
-        self.sessions.reconcile(self._node.catalog.sessions.find, own, now_ns)
+        self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
 
     def applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
@@ -141,10 +132,10 @@ class Liveness:
 
     def tick(self, now_ns: int) -> None:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""
-        catalog, writes = self._node.catalog, self._node.writes
+        catalog, writes = self._writes.catalog, self._writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
         self.pause.tick(now_ns)
-        if self._node.is_cut_off:
+        if self._is_cut_off():
             self._was_cut_off = True
             self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
             self._move_clients(now_ns)
@@ -165,13 +156,13 @@ class Liveness:
 
     def _end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""
-        if self._was_cut_off and not self._node.is_cut_off:
+        if self._was_cut_off and not self._is_cut_off():
             self._was_cut_off = False
-            self.sessions.renew_all(self._node.catalog.sessions.find, now_ns)
+            self.sessions.renew_all(self._writes.catalog.sessions.find, now_ns)
             self._lost_nodes.begin(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
-        catalog, clock = self._node.catalog, self._node.writes.cluster_clock
+        catalog, clock = self._writes.catalog, self._writes.cluster_clock
         if now_ns - self._ended_ns < SWEEP_NS:
             return
         now_ms = clock.stamp(catalog, now_ns)
@@ -185,7 +176,7 @@ class Liveness:
         """Return True if a token has expired that does not come from a login."""
         return any(
             0 < credential.until_ms <= now_ms
-            for name, identity in self._node.catalog.identities.by_name.items()
+            for name, identity in self._writes.catalog.identities.by_name.items()
             if not rule_name_of(name)
             for credential in identity.credentials
         )
@@ -193,28 +184,28 @@ class Liveness:
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
             self._moved_ns = now_ns
-            self._node.move_clients()
+            self._move_all()
 
     def _count_of(self, name: str) -> int:
-        return self._node.catalog.sessions.count_of_node(name)
+        return self._writes.catalog.sessions.count_of_node(name)
 
     def _owner_names(self) -> list[str]:
-        return self._node.catalog.sessions.nodes
+        return self._writes.catalog.sessions.nodes
 
     def _sessions_of(self, name: str) -> list[Session]:
-        return list(self._node.catalog.sessions.of_node(name))
+        return list(self._writes.catalog.sessions.of_node(name))
 
     def _propose(self, command: Command) -> None:
-        if self._node.is_cut_off and isinstance(command, Expire | Suspect):
+        if self._is_cut_off() and isinstance(command, Expire | Suspect):
             # Don't suspect or expire a session while this node has no quorum. The client may have
             # disconnected only because this node redirected it. Check the session again later.
-            self.sessions.check_again(command.session, self._node.now_ns())
+            self.sessions.check_again(command.session, self._clock())
             return
         self._offer([command])
 
     def _offer(self, commands: list[Command]) -> None:
         listener = _ProposedExpiry(self, commands[0])
-        self._node.writes.offer(encode_part(commands), listener, 0)
+        self._writes.offer(encode_part(commands), listener, 0)
 
     def committed(self, command: Command) -> None:
         """Handle the successful commit of a command that this node proposed."""
@@ -225,8 +216,8 @@ class Liveness:
     def failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
         if isinstance(command, Expire | Suspect):
-            self.sessions.check_again(command.session, self._node.now_ns())
-        if not self._node.is_stopping:
+            self.sessions.check_again(command.session, self._clock())
+        if not self._is_stopping:
             log.warning("The %s command was not committed: %s", type(command).__name__, error)
 
 

@@ -48,8 +48,7 @@ class Sites:
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
         """Callbacks that receive the service names whose instances may have changed at any site."""
         for site in self.others.values():
-            site.on_change = partial(self.changed, site.name)
-            site.on_first_snapshot = partial(self.changed, site.name, ())
+            site.on_change.append(partial(self.changed, site.name))
         node.observers.on_services_changed.append(partial(self.changed, own_name))
         node.problems.add(self._problems)
 

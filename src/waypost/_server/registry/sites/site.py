@@ -65,8 +65,13 @@ class Site:
         """
         self.unready_reason = "The link has not connected yet."
         """The reason why the remote site is disconnected, or empty while it is connected."""
-        self.on_change: Callable[[Collection[ServiceName]], None] = lambda _: None
-        self.on_first_snapshot: Callable[[], None] = lambda: None
+        self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
+        """Callbacks that receive the names of the services whose instances may have changed."""
+
+    def notify(self, changed: Collection[ServiceName]) -> None:
+        """Run the callbacks. The first snapshot is also a change, even if it has no services."""
+        for callback in self.on_change:
+            callback(changed)
 
     @property
     def is_awaited(self) -> bool:
@@ -97,7 +102,7 @@ class Site:
             self.as_of_ms = (
                 max(1, time.time_ns() // 1_000_000 - self.age_ms) if unready_reason else 0
             )
-            self.on_change(self.catalog.service_names())
+            self.notify(self.catalog.service_names())
 
     def row_of(self, record: Record) -> Row:
         """Encode a remote site's record, adding the site name and removing the session id."""
@@ -115,7 +120,7 @@ class Site:
             catalog.history.begin_after(entry.revision, 0)
             self.responses.forget(changed)
             self.watches.publish(entry)
-            self.on_change(changed)
+            self.notify(changed)
 
     def _update_service(
         self, name: ServiceName, rows: dict[InstanceId, Row | None], entry: EntryChanges

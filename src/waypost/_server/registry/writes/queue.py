@@ -15,9 +15,10 @@ from typing import Final
 
 from waypost._protocol.commands import Command, Origin, decode_part, version_needed
 from waypost._protocol.versions import NEWEST
+from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
-from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
+from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner, Send
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.replica import Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
@@ -48,8 +49,9 @@ class WriteQueue:
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
         timers: Timers,
+        send: Send,
     ) -> None:
-        self.forwarding = Forwarding(_no_connection, clock)
+        self.forwarding = Forwarding(send, clock)
         self.failure: WaypostError | None = None
         """The error that all further writes fail with, or None while the node accepts writes."""
         self.reserve: Reserve | None = None
@@ -65,6 +67,11 @@ class WriteQueue:
         self._is_retry_due = False
         self._timers = timers
         self.slow_log = SlowLog(clock())
+
+    @property
+    def catalog(self) -> Catalog:
+        """The catalog that the writes are applied to."""
+        return self._replica.catalog
 
     def waiting(self) -> tuple[int, int]:
         """Return the number of pending commands and their total size in bytes."""
@@ -266,7 +273,3 @@ def _too_new(commands: Iterable[Command], version: int) -> Rejected | None:
         f"This operation needs cluster version {needed}, but the cluster uses version {version}. "
         "Upgrade all nodes, then run 'waypost cluster upgrade'."
     )
-
-
-def _no_connection(nid: int, kind: int, body: bytes) -> bool:  # noqa: ARG001
-    return False

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import struct
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Any
@@ -26,8 +27,9 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.http_server.hosts import main_address_of_this_machine
-from waypost._server.catalog.state import Catalog
-from waypost._server.registry.node import Node
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.auth.limits import Limits
+from waypost._server.transport.fd_limits import Files
 
 
 async def test_dns_port_is_closed_unless_enabled() -> None:
@@ -167,7 +169,7 @@ class FullTransport:
 
 
 async def test_reading_pauses_while_the_client_does_not_read() -> None:
-    tracker = Node("a", "1", Catalog()).connection_tracker
+    tracker = ConnectionTracker(Limits(), Files(), time.monotonic_ns)
     client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), tracker)
     transport: Any = FullTransport()
     transport.client = client

@@ -54,7 +54,7 @@ async def test_batch_withdraws_a_registration_that_was_taken_over(nacos: NacosHa
 
 async def test_client_deregisters_instance_of_its_former_connection(nacos: NacosHarness):
     _, new = await sharing(nacos)
-    nacos.server.node.move_clients()
+    nacos.server.node.clients.move_all()
     await new.closed.wait()
     await (await nacos.connect()).deregister("web", 1)
     assert weights(nacos) == []

@@ -111,7 +111,7 @@ async def test_instances_stay_15_s_after_the_node_disconnects(nacos: NacosHarnes
     peer, node = await nacos.connect(), nacos.server.node
     await peer.register("web", 1)
     before = nacos.records("web")
-    node.move_clients()
+    node.clients.move_all()
     await peer.closed.wait()
 
     nacos.ahead_s += 13

@@ -116,7 +116,7 @@ async def test_grant_for_hashed_name_cannot_impersonate_a_service(nacos: NacosHa
 @pytest.mark.parametrize("is_secured", [True])
 async def test_remote_clients_need_tls(nacos: NacosHarness):
     node, plain = nacos.server.node, await logged_in(nacos, "shop")
-    for client_info in node.connection_tracker.present:
+    for client_info in nacos.server.registry.connection_tracker.present:
         client_info.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
     https_port = nacos.server.registry.port_of("https")

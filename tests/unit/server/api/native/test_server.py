@@ -158,7 +158,7 @@ async def test_rebalancing_waits_for_clients_that_are_still_moving(native: Nativ
 
 async def test_client_over_the_file_limit_gets_overloaded(native: NativeHarness) -> None:
     before = await native.connect()
-    native.node.files.max = 0
+    native.features.registry.files.max = 0
 
     late, silent = [await native.connect(hello=False) for _ in range(2)]
     late.send_frame(wire.HELLO, 1, wire.Hello(1, "a test", ""))
@@ -174,7 +174,7 @@ async def test_client_over_the_file_limit_gets_overloaded(native: NativeHarness)
 
 async def test_peer_is_accepted_over_the_file_limit(native: NativeHarness) -> None:
     native.node.peers = cast("PeerNodes", ReachablePeers())
-    native.node.files.max = 0
+    native.features.registry.files.max = 0
 
     peer = await native.connect(hello=False)
     peer.send_frame(BOOTSTRAP, 1)

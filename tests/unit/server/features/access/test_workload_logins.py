@@ -44,6 +44,7 @@ from waypost._server.config import ServerConfig
 from waypost._server.features.access import issuers, trusted_issuers, workload_logins
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable
 
@@ -104,7 +105,7 @@ async def test_workload_registers_its_own_name_and_renews_on_its_connection(
             await registry.register("pay", host="127.0.0.1", port=80, wait=True)
         (principal,) = (
             each.principal
-            for each in node.node.connection_tracker.present
+            for each in node.registry.connection_tracker.present
             if each.principal is not None and each.principal.identity.name == "orders@prod"
         )
         later_ms = principal.until_ms + rule.lifetime_ms
@@ -115,7 +116,7 @@ async def test_workload_registers_its_own_name_and_renews_on_its_connection(
         await until(lambda: principal.until_ms > later_ms, 30)
 
         await registry.register("orders", host="127.0.0.2", port=80, wait=True)
-        assert node.node.tokens_left_ms() == {}
+        assert tokens_left_ms(node.node) == {}
     assert node.node.audit_trail is not None
     assert b'"subject":"shop:orders"' in b"".join(node.node.audit_trail.lines(""))
 
@@ -505,10 +506,10 @@ async def test_workload_outlives_its_token_without_a_quorum(
         async with waypost.connect(workload) as registry, connected(server, old) as idle:
             hang_up = asyncio.create_task(idle.fault(0))
             await registry.services()
-            principals = [each.principal for each in node.connection_tracker.present]
+            principals = [each.principal for each in server.registry.connection_tracker.present]
 
             await world.start("b", initial_cluster=members, secret_file=str(secret))
-            await until(lambda: any(s.node._liveness._ended_ns for s in world.up.values()), 30)
+            await until(lambda: any(s.node.liveness._ended_ns for s in world.up.values()), 30)
             await until(lambda: any(p and p.until_ms > later_ms for p in principals), 30)
             await administer(server, "list")
             assert not hang_up.done()
@@ -517,6 +518,6 @@ async def test_workload_outlives_its_token_without_a_quorum(
 
             monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 0)
             for each in world.up.values():
-                each.node._liveness._renewals_until_ns = 0
+                each.node.liveness._renewals_until_ns = 0
             assert (await hang_up).code == Unauthenticated.code
             await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -58,6 +58,7 @@ class World:
         self.runner = CheckRunner(node, self, cast("Any", self.here))
         self.other = PeerProbes(node, self, cast("Any", self.there), files=1_024)
         self.is_cut_off = False
+        self.are_possible = True
 
     @property
     def peers(self) -> "World":

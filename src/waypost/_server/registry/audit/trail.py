@@ -43,7 +43,7 @@ from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.state import Applied
-from waypost._server.registry.auth.audit_retention import copy_fairly
+from waypost._server.registry.audit.retention import copy_fairly
 from waypost.model import Revision
 
 log = logging.getLogger("waypost.audit")

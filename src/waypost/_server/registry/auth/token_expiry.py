@@ -1,0 +1,33 @@
+"""Convert the deadlines of tokens, which are in cluster time, to the time that is left."""
+
+from waypost._protocol.trust_rules import rule_name_of
+from waypost._server.registry.node import Node
+
+
+def left_ms(node: Node, until_ms: int) -> int:
+    """Return the milliseconds until a deadline in cluster time, or 0 if ``until_ms`` is 0.
+
+    If there is a deadline, the result is at least 1, even if the deadline has passed.
+    """
+    return until_ms and max(1, until_ms - node.writes.cluster_ms(node.clock()))
+
+
+def has_passed(node: Node, until_ms: int) -> bool:
+    """Return True if a deadline in cluster time has passed."""
+    return until_ms <= node.writes.cluster_ms(node.clock())
+
+
+def tokens_left_ms(node: Node) -> dict[str, int]:
+    """Return the milliseconds until the last token of each identity expires.
+
+    Identities that have a token without an expiration time are omitted, and so are workloads,
+    which renew their tokens themselves.
+    """
+    table = node.catalog.identities
+    return {
+        name: left_ms(node, max(credential.until_ms for credential in identity.credentials))
+        for name, identity in (table.by_name.items() if table.next_end_ms else ())
+        if identity.credentials
+        and not rule_name_of(name)
+        and all(credential.until_ms for credential in identity.credentials)
+    }
