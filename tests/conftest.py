@@ -30,18 +30,17 @@ ON_SERVER_LOOP = (
 """Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
 _TESTS = Path(__file__).parent.as_posix()
 
-# A deadline for each example would fail at random on a busy machine.  The lanes try the same
-# examples each time, so that a failure is the fault of a change; ``make prove`` looks for new ones.
+# A deadline per example would fail at random on a busy machine. The lanes always try the same
+# examples, so only a change can cause a failure. ``make prove`` tries new ones.
 settings.register_profile("waypost", deadline=None, max_examples=30, derandomize=True)
 settings.register_profile("explore", deadline=None, max_examples=300)
 settings.load_profile("waypost")
 
-# A shell ignores SIGINT for what it starts in the background; so would every program of the tests.
+# A shell starts background jobs with SIGINT ignored, and the tests' subprocesses would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-
-# Programs write into pipes as they do for users: buffered.
+# Subprocesses must buffer their output, as they do for users.
 os.environ.pop("PYTHONUNBUFFERED", None)
 # The tests' HTTP clients would send even local requests through the developer's proxy.
 for _name in [name for name in os.environ if name.lower().endswith("_proxy")]:
@@ -85,5 +84,5 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         raise pytest.UsageError(f"parallel workers would run only one test of each name: {twice}")
     for item in items:
         if _entry_for(item.path, ["system/docs"]):
-            item.add_marker(pytest.mark.xdist_group("pages"))  # they name the same ports
+            item.add_marker(pytest.mark.xdist_group("pages"))  # The pages use the same ports.
     items.sort(key=lambda item: not _entry_for(item.path, [LONGEST]))

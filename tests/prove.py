@@ -2,7 +2,7 @@
 
 The stages are mutation tests, cluster simulations, random walks of the consensus code, and a soak
 test that kills the leaders of a real cluster. Each stage gets a fixed share of the total time. A
-long run starts with the ``prove`` tests, the property tests and the API fuzzers.
+long run starts with new examples for the property tests and the API fuzzers.
 """
 
 import argparse
@@ -51,8 +51,7 @@ PROOFS = (
 _PYTEST = ("-m", "pytest", "--numprocesses", "2")
 _NEW_EXAMPLES = (*_PYTEST, "--hypothesis-profile", "explore")
 LONG_STAGES = {
-    "long-running tests": (*_PYTEST, "-m", "prove"),
-    "property tests": (*_NEW_EXAMPLES, "-m", "hypothesis and not clients and not prove"),
+    "property tests": (*_NEW_EXAMPLES, "tests/unit", "tests/system", "-m", "hypothesis"),
     "API fuzzers": (
         *_NEW_EXAMPLES,
         "tests/system/api/test_dns_fuzz.py",

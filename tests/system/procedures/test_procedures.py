@@ -31,7 +31,7 @@ ELSEWHERE = {
     "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
 }
 SLOW = {"alerts", "upkeep"}
-"""The scenarios that only ``make prove`` runs."""
+"""The scenarios that only ``make test-long`` runs."""
 TRIALS = {
     "docs/how-to/cluster.md": {"first", "second"},
     "docs/how-to/backup.md": {"before"},
