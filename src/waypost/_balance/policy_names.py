@@ -27,7 +27,7 @@ DEFAULT_POLICY: PolicyName = "least_response_time"
 
 def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:
     """Create the state of a policy for one group of instances."""
-    return POLICIES[policy](random) if isinstance(policy, str) else Custom(policy, random)
+    return Custom(policy, random) if callable(policy) else POLICIES[policy](random)
 
 
 def name_of(policy: PolicyName | PolicyFunction) -> str:
