@@ -1,1 +1,1 @@
-from tests.unit.server.registry.sites.conftest import world  # noqa: F401
+from tests.unit.server.registry.sites.conftest import network  # noqa: F401

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster.test_peer_nodes import scenario
+from tests.support.clusters import Cluster
+from tests.support.waiting import wait_until
 from tests.unit.server.features.checks.servers import ok, target
 from waypost._protocol.commands import LogBatch, Register
 from waypost._protocol.health_checks import Check
@@ -21,54 +22,59 @@ from waypost._server.features.checks.assignment import (
 from waypost.model import Instance
 
 
-async def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(
+async def test_localhost_check_runs_on_the_node_of_its_instance(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path, probing="a") as world:
-        registry, features = world.nodes["b"].registry, world.nodes["b"].features
-        async with target(ok()) as there:
-            for number in range(8):  # without the rule, other nodes would get two in three
+    async with Cluster(tmp_path) as cluster:
+        cluster.server_options = {name: {"check_allow": ()} for name in "bc"}
+        await cluster.start()
+        registry, features = cluster.up["b"].registry, cluster.up["b"].features
+        async with target(ok()) as server:
+            for number in range(8):  # Hashing alone would assign most of these to other nodes.
                 name = f"o-{number}"
                 instance = Instance("orders", name, "10.0.0.1", 80, node="a")
                 await registry.register(instance, ttl_ms=0)
-                check = Check("http", kind="http", target=f"http://localhost:{there.port}/")
+                check = Check("http", kind="http", target=f"http://localhost:{server.port}/")
                 await features.checks.put("orders", name, check)
-            await world.until(
+            await wait_until(
                 lambda: all(
                     record.health == "passing"
                     for record in (registry.unfiltered.catalog.service("orders") or {}).values()
                 ),
-                within_s=60,
+                "all checks pass",
             )
 
 
-async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
+async def test_localhost_check_moves_to_the_instance_address_on_failover(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        registry, features = world.nodes["b"].registry, world.nodes["b"].features
-        # The port is chosen at the address that other tests use, too.
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        registry, features = cluster.up["b"].registry, cluster.up["b"].features
+        # Choose the port on 127.0.0.1, where other tests may hold ports too.
         with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
             port = inside.getsockname()[1]
             outside.bind(("127.0.0.3", port))
             async with target(ok(), inside), target(ok(b"", "500 Oh"), outside):
                 instance = Instance("orders", "o-1", "127.0.0.3", port, node="a")
                 await registry.register(instance, ttl_ms=0)
-                check = Check("http", kind="http", target=f"http://localhost:{port}/")
-                await features.checks.put("orders", "o-1", check)
-                await world.until(
-                    lambda: registry.unfiltered.record("orders", "o-1").health == "passing",
-                    within_s=60,
+                check = Check(
+                    "http", kind="http", target=f"http://localhost:{port}/", interval_ms=1_000
                 )
-                await world.crash(world.nodes["a"])
-                await world.until(
+                await features.checks.put("orders", "o-1", check)
+                await wait_until(
+                    lambda: registry.unfiltered.record("orders", "o-1").health == "passing",
+                    "node a has probed the loopback address",
+                )
+                await cluster.kill("a")
+                await wait_until(
                     lambda: registry.unfiltered.record("orders", "o-1").health == "critical",
-                    within_s=60,
+                    "another node has probed the instance's address",
                 )
 
 
 @pytest.mark.parametrize(
-    ("kind", "given", "outside"),
+    ("kind", "check_target", "outside"),
     [
         ("http", "http://localhost:8080/health?x=1", "http://[fd00::7]:8080/health?x=1"),
         ("http", "https://me:pw@127.0.0.1/", "https://me:pw@[fd00::7]:443/"),
@@ -78,18 +84,20 @@ async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lo
         ("http", "http://localhost.example/", ""),
     ],
 )
-def test_only_what_is_on_loopback_is_of_a_machine(kind: str, given: str, outside: str) -> None:
+def test_only_loopback_targets_require_a_specific_node(
+    kind: str, check_target: str, outside: str
+) -> None:
     catalog = Catalog()
     instance = Instance("orders", "o-1", "fd00::7", 80, node="a")
     apply_entry(catalog, 1, LogBatch(1, [[Register(instance)]]))
-    check, key = Check("c", kind=kind, target=given), ("orders", "o-1", "", "c")  # type: ignore[arg-type]
+    check, key = Check("c", kind=kind, target=check_target), ("orders", "o-1", "", "c")  # type: ignore[arg-type]
 
     assert required_node(catalog, key, check) == ("a" if outside else "")
     if outside:
         assert from_outside(catalog, key, check).target == outside
 
 
-def test_members_share_evenly_and_only_the_checks_of_the_lost_one_move() -> None:
+def test_checks_spread_evenly_and_only_a_lost_members_move() -> None:
     seeds = [seed_of("orders", f"i-{number}", "", "http") for number in range(9_000)]
     before = [owner_of(seed, ["a", "b", "c"]) for seed in seeds]
     after = [owner_of(seed, ["c", "a"]) for seed in seeds]

@@ -72,13 +72,13 @@ async def test_when_a_node_dies_the_others_look_after_its_checks(cluster: Cluste
         assert rate < 1.6 * COUNT, "each check has one owner, and not three"
 
         dying.kill()
-        there.conduct = ok(b"", "500 Oh")
+        there.handler = ok(b"", "500 Oh")
         took_s = await api.until("orders", "critical", COUNT, 20)
         assert took_s < 8, "two seconds of silence, a second's interval, and the second look"
 
         dying.begin()
         dying.wait_ready()
-        there.conduct = ok()
+        there.handler = ok()
         await api.until("orders", "passing", COUNT, 20)
         await shares_settle(there)
     await api.close()

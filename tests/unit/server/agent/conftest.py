@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
+from tests.support.nodes import LocalServer, running_server
 from waypost._server.agent import consul, session
 
 
@@ -13,8 +13,8 @@ def server_options() -> dict[str, Any]:
 
 
 @pytest.fixture
-async def server(server_options: dict[str, Any]) -> AsyncIterator[Mounted]:
-    async with mounted(**server_options) as server:
+async def server(server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
+    async with running_server(**server_options) as server:
         yield server
 
 
@@ -26,5 +26,5 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_hold(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Respond at once during an outage, instead of waiting for a failover."""
+    """Respond immediately during an outage, instead of waiting for a failover."""
     monkeypatch.setattr(consul, "HOLD_S", 0)

@@ -1,8 +1,7 @@
-"""Helpers that run an agent in the test's process, and a network that the test can cut."""
+"""Runs an agent in the test's process."""
 
-import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import dns.asyncquery
@@ -10,6 +9,7 @@ import dns.message
 import dns.rcode
 import httpx2
 
+from tests.support.waiting import wait_until
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import split_host_port
 from waypost._server.agent.app import Agent, AgentConfig
@@ -49,8 +49,10 @@ class RunningAgent:
             return dns.rcode.to_text(reply.rcode())
         return sorted(str(record) for records in reply.answer for record in records)
 
-    async def until_in_sync(self, *, is_in_sync: bool = True) -> None:
-        await until(lambda: self.agent.session.is_in_sync == is_in_sync)
+    async def wait_for_sync(self, *, is_in_sync: bool = True) -> None:
+        await wait_until(
+            lambda: self.agent.session.is_in_sync == is_in_sync, f"is_in_sync is {is_in_sync}"
+        )
 
 
 @contextlib.asynccontextmanager
@@ -60,62 +62,8 @@ async def running(server: str, name: str = "m1", **options: Any) -> AsyncIterato
     agent = Agent(AgentConfig(registry=registry, name=name, http_port=0, dns_port=0, **options))
     try:
         await agent.start()
-        there = RunningAgent(agent)
-        async with there.client:
-            yield there
+        running_agent = RunningAgent(agent)
+        async with running_agent.client:
+            yield running_agent
     finally:
         await agent.stop()
-
-
-class Wire:
-    """A TCP relay to a node."""
-
-    address: str
-
-    def __init__(self, target: str) -> None:
-        self.target = target
-        """The node's address, or "" while the wire is cut."""
-        self._writers: set[asyncio.StreamWriter] = set()
-
-    def switch(self, target: str) -> None:
-        """Reset all connections, and send new ones to another address, or nowhere for ""."""
-        self.target = target
-        for writer in self._writers:
-            writer.transport.abort()
-
-    async def relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if not self.target:
-            writer.close()
-            return
-        self._writers.add(writer)
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            from_node, to_node = await asyncio.open_connection(*split_host_port(self.target))
-            await asyncio.gather(_copy(reader, to_node), _copy(from_node, writer))
-        self._writers.remove(writer)
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.closing(writer), contextlib.suppress(OSError):
-        while (data := await reader.read(65_536)) and not writer.is_closing():
-            writer.write(data)
-
-
-@contextlib.asynccontextmanager
-async def wire_to(target: str) -> AsyncIterator[Wire]:
-    wire = Wire(target)
-    async with await asyncio.start_server(wire.relay, "127.0.0.1", 0) as listener:
-        wire.address = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        try:
-            yield wire
-        finally:
-            wire.switch("")
-
-
-async def until(condition: Callable[[], object | Awaitable[object]]) -> None:
-    """Wait until a function or a coroutine function returns a true value."""
-    async with asyncio.timeout(30):
-        while True:
-            result = condition()
-            if await result if isinstance(result, Awaitable) else result:
-                return
-            await asyncio.sleep(0.02)

@@ -3,15 +3,15 @@
 import dns.asyncquery
 import dns.message
 
+from tests.support.nodes import LocalServer
 from tests.unit.server.agent.running import running
-from tests.unit.server.api.mounted import Mounted
 from waypost._protocol.host_port import split_host_port
 
 
-async def test_agent_serves_the_equivalent_weights(server: Mounted) -> None:
+async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:
     for port in (1, 2, 3):
         await server.register("web", f"w{port}", port=port, version=str(port))
-    async with running(server.server.native_address) as agent:
+    async with running(server.native_address) as agent:
         host, port = split_host_port(agent.agent.addresses["dns"])
         for shares, weights in (({"1": 75, "2": 25}, {1: 255, 2: 85}), ({"3": 100}, {3: 255})):
             await server.features.routing.set_split("web", shares)

@@ -19,6 +19,8 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
+from tests.support.clusters import Cluster
+from tests.support.nodes import running_server
 from tests.support.secured import (
     administer,
     allow,
@@ -26,10 +28,10 @@ from tests.support.secured import (
     connected,
     connection_string_for,
 )
-from tests.unit.server.api.rest.world import until
+from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
-from tests.unit.server.cluster.nodes import scenario
 from waypost._client.admin import read_status, request_access
+from waypost._client.channel import Channel
 from waypost._protocol import wire
 from waypost._protocol.commands import DropTrustRule, ExpireCredentials, LogIn, PutTrustRule
 from waypost._protocol.connection_string import parse_connection_string
@@ -40,7 +42,6 @@ from waypost._server.catalog import identities
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 from waypost._server.features.access import issuers, trusted_issuers, workload_logins
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -74,12 +75,10 @@ def rule(tmp_path: Path) -> TrustRule:
 async def node(tmp_path: Path) -> AsyncIterator[Server]:
     (tmp_path / "secret").write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
-    server = Server(ServerConfig(native_port=0, http_port=0, node=config))
-    await server.start()
-    await administer(server, "secure")
-    await administer(server, "enforce")
-    yield server
-    await server.stop()
+    async with running_server(config) as server:
+        await administer(server, "secure")
+        await administer(server, "enforce")
+        yield server
 
 
 def with_jwt(node: Server, file: Path, text: str) -> str:
@@ -93,7 +92,7 @@ async def log_in(node: Server, text: str) -> wire.LoginToken:
     return wire.decode_login_token(body)
 
 
-async def test_workload_registers_its_own_name_and_renews_on_its_connection(
+async def test_workload_registers_its_name_and_renews_its_token(
     node: Server, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await administer(node, "trust", rule=rule)
@@ -113,7 +112,7 @@ async def test_workload_registers_its_own_name_and_renews_on_its_connection(
         monkeypatch.setattr(
             WorkloadLogins, "_shared_token", lambda a, b, c, _: shared_token(a, b, c, later_ms)
         )
-        await until(lambda: principal.until_ms > later_ms, 30)
+        await wait_until(lambda: principal.until_ms > later_ms, "the token is renewed")
 
         await registry.register("orders", host="127.0.0.2", port=80, wait=True)
         assert tokens_left_ms(node.node) == {}
@@ -180,7 +179,10 @@ async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRu
 
         assert (await http.post("acl/logout", headers=bearer(one))).status_code == 200
 
-        await until(lambda: sha256_of(one) not in node.node.catalog.identities.by_token_hash, 30)
+        await wait_until(
+            lambda: sha256_of(one) not in node.node.catalog.identities.by_token_hash,
+            "the token is deleted",
+        )
         assert (await http.get("acl/token/self", headers=bearer(one))).status_code == 403
         assert (await http.get("acl/token/self", headers=bearer(other))).json()["SecretID"] == other
 
@@ -270,15 +272,15 @@ async def test_missing_keys_are_a_problem_before_any_login(
     assert "No such file" in (await administer(node, "trust", rule=rule)).keys_failure
     assert login_problems(node) == ["error"]
     node.features.workload_logins.issuers._issuers.clear()  # Other nodes start without an issuer.
-    await until(lambda: login_problems(node) == ["error"], 30)
+    await wait_until(lambda: login_problems(node) == ["error"], "the missing keys are reported")
 
     await asyncio.to_thread(file.write_text, jwks(KEY))
-    await until(lambda: not login_problems(node), 30)
+    await wait_until(lambda: not login_problems(node), "the keys are loaded")
     assert not (await administer(node, "trust", rule=rule)).keys_failure
 
     monkeypatch.setattr(issuers, "REFRESH_NS", 0)
     await asyncio.to_thread(file.unlink)
-    await until(lambda: login_problems(node) == ["warning"], 30)
+    await wait_until(lambda: login_problems(node) == ["warning"], "the failed refresh is reported")
     await log_in(node, signed())
     await administer(node, "distrust", "prod")
     assert not login_problems(node)
@@ -310,7 +312,7 @@ async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRul
         assert verified == accepted
 
 
-async def test_forged_logins_are_throttled_without_blocking_renewals(
+async def test_throttling_of_forged_logins_does_not_block_renewals(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 2)
@@ -429,7 +431,7 @@ async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> Non
             # Nomad does not retry a login, so the node's own fetch must not delay the next one.
             with contextlib.suppress(Unauthenticated):  # The fetch may outlast the login.
                 await issuer.verify(new, "waypost")
-            await until(lambda: issuer._fetching is None, 30)
+            await wait_until(lambda: issuer._fetching is None, "the fetch has finished")
             await issuer.verify(new, "waypost")
             with pytest.raises(Unauthenticated):
                 await issuer.verify(old, "waypost")
@@ -485,17 +487,19 @@ async def test_workload_outlives_its_token_without_a_quorum(
     monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 600_000)
     monkeypatch.setattr(workload_logins, "RENEWAL_GRACE_MS", 1_000)  # Clients then renew often.
     (secret := tmp_path / "secret").write_text(generate_cluster_secret())
-    async with scenario(tmp_path) as world:
-        members = {name: world.line[name] for name in "ab"}
-        await world.start("a", "b", initial_cluster=members, secret_file=str(secret))
-        server = world.up["a"]
+    # The test observes the workload's connection to node a. The client would otherwise move to
+    # node b at a random time, to spread the load or because node a has no quorum.
+    monkeypatch.setattr(Channel, "leave", lambda _: None)
+    async with Cluster(tmp_path, "ab", secret_file=str(secret)) as cluster:
+        await cluster.start()
+        server = cluster.up["a"]
         node = server.node
-        await until(lambda: node.is_ready()[0], 30)
+        await wait_until(lambda: node.is_ready()[0], "the node is ready")
         await administer(server, "secure")
         await administer(server, "trust", rule=rule)
         old = (await log_in(server, signed())).token
-        await world.up.pop("b").stop()
-        await until(lambda: node.is_cut_off, 30)
+        await cluster.stop("b")
+        await wait_until(lambda: node.is_cut_off, "the node has lost its quorum")
         later_ms = node.writes.cluster_ms(node.clock()) + 2 * rule.lifetime_ms
         node.writes.cluster_clock.follow(later_ms, node.clock())
 
@@ -508,16 +512,22 @@ async def test_workload_outlives_its_token_without_a_quorum(
             await registry.services()
             principals = [each.principal for each in server.registry.connection_tracker.present]
 
-            await world.start("b", initial_cluster=members, secret_file=str(secret))
-            await until(lambda: any(s.node.liveness._ended_ns for s in world.up.values()), 30)
-            await until(lambda: any(p and p.until_ms > later_ms for p in principals), 30)
+            await cluster.start("b")
+            await wait_until(
+                lambda: any(s.node.liveness._ended_ns for s in cluster.up.values()),
+                "the leader has seen the expired token",
+            )
+            await wait_until(
+                lambda: any(p and p.until_ms > later_ms for p in principals),
+                "the workload has renewed its token",
+            )
             await administer(server, "list")
             assert not hang_up.done()
             with pytest.raises(Unauthenticated, match="expired"):
                 await read_status(connection_string_for(server, old))
 
             monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 0)
-            for each in world.up.values():
+            for each in cluster.up.values():
                 each.node.liveness._renewals_until_ns = 0
             assert (await hang_up).code == Unauthenticated.code
             await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -2,15 +2,15 @@
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-Conduct = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+from tests.support.tcp import Handler
 
 
 class Target:
-    def __init__(self, conduct: Conduct) -> None:
-        self.conduct = conduct
+    def __init__(self, handler: Handler) -> None:
+        self.handler = handler
         self.port = 0
         self.request_count = 0
         self.requests: list[bytes] = []
@@ -18,7 +18,7 @@ class Target:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.request_count += 1
         try:
-            await self.conduct(reader, writer)
+            await self.handler(reader, writer)
         except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass
         finally:
@@ -26,49 +26,49 @@ class Target:
 
 
 @asynccontextmanager
-async def target(conduct: Conduct, bound: socket.socket | None = None) -> AsyncIterator[Target]:
+async def target(handler: Handler, bound: socket.socket | None = None) -> AsyncIterator[Target]:
     """Serve on a new port, or on a given socket that is bound and does not listen yet."""
-    made = Target(conduct)
+    server_target = Target(handler)
     sock = bound or socket.create_server(("127.0.0.1", 0))
-    server = await asyncio.start_server(made.serve, sock=sock)
-    made.port = server.sockets[0].getsockname()[1]
+    server = await asyncio.start_server(server_target.serve, sock=sock)
+    server_target.port = server.sockets[0].getsockname()[1]
     try:
-        yield made
+        yield server_target
     finally:
         server.close()
 
 
-def responds_with(response: bytes, *, then_waits: bool = False) -> Conduct:
-    """Read a request, and send this answer."""
+def responds_with(response: bytes, *, then_waits: bool = False) -> Handler:
+    """Return a handler that reads a request and sends this response."""
 
-    async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(response)
         await writer.drain()
         if then_waits:
             await reader.read()
 
-    return conduct
+    return handler
 
 
-def ok(body: bytes = b"fine", status: str = "200 OK") -> Conduct:
+def ok(body: bytes = b"fine", status: str = "200 OK") -> Handler:
     head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n"
     return responds_with(head.encode() + body)
 
 
 async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Never answer."""
+    """Read until the client disconnects, without responding."""
     await reader.read()
 
 
-def floods(head: bytes, chunk: bytes) -> Conduct:
-    """Send data without end."""
+def floods(head: bytes, chunk: bytes) -> Handler:
+    """Return a handler that sends ``head`` and then repeats ``chunk`` forever."""
 
-    async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(head)
         while True:
             writer.write(chunk)
             await writer.drain()
 
-    return conduct
+    return handler

@@ -6,7 +6,8 @@ from typing import Any, cast
 
 import pytest
 
-from tests.unit.server.api.rest.world import until
+from tests.support.virtual_time import now_ns, on_virtual_time
+from tests.support.waiting import wait_until
 from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import Check
 from waypost._server.cluster.startup import NodeConfig, open_node
@@ -20,6 +21,8 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
+pytestmark = on_virtual_time
+
 CHECK = Check("tcp", kind="tcp", target="192.0.2.1:80", interval_ms=1_000, down_after=1)
 KEY = ("orders", "o-1", "", "tcp")
 
@@ -28,12 +31,12 @@ class Network:
     """A fake ``Probes`` that simulates one node's connection to the target."""
 
     def __init__(self) -> None:
-        self.began = 0
-        self.conduct: Callable[[], Awaitable[ProbeResult]] = passes
+        self.probe_count = 0
+        self.result: Callable[[], Awaitable[ProbeResult]] = passes
 
     async def probe(self, check: Check) -> ProbeResult:
-        self.began += 1
-        return await self.conduct()
+        self.probe_count += 1
+        return await self.result()
 
 
 async def passes() -> ProbeResult:
@@ -48,20 +51,20 @@ async def hangs() -> ProbeResult:
     return await asyncio.Future()
 
 
-class World:
+class TwoMembers:
     """A node that is responsible for one check, and a second member that shares its catalog."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.here = Network()
-        self.there = Network()
-        self.runner = CheckRunner(node, self, cast("Any", self.here))
-        self.other = PeerProbes(node, self, cast("Any", self.there), files=1_024)
+        self.local = Network()
+        self.remote = Network()
+        self.runner = CheckRunner(node, self, cast("Any", self.local))
+        self.other = PeerProbes(node, self, cast("Any", self.remote), files=1_024)
         self.is_cut_off = False
         self.are_possible = True
 
     @property
-    def peers(self) -> "World":
+    def peers(self) -> "TwoMembers":
         return self
 
     def channel(self, method: str, on_message: object) -> Any:
@@ -72,7 +75,7 @@ class World:
 
     def add_member(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(self.runner._peer_probes, "_node", self)
-        monkeypatch.setattr(runner_module, "owner_of", lambda seed, members: self.node.name)
+        monkeypatch.setattr(runner_module, "owner_of", lambda *_: self.node.name)
         monkeypatch.setattr(self.runner, "_live_members", lambda: (self.node.name, "other"))
         self.runner._living = self.runner._live_members()
 
@@ -80,113 +83,126 @@ class World:
         return NodeRegistry(self.node).unfiltered.record("orders", "o-1").health
 
     async def expect_no_write(self, network: Network) -> None:
-        revision, began = self.node.revision, network.began
-        await until(lambda: network.began >= began + 3 or self.node.revision != revision)
+        revision, probe_count = self.node.revision, network.probe_count
+        await wait_until(
+            lambda: network.probe_count >= probe_count + 3 or self.node.revision != revision,
+            "three more probes have started",
+        )
         assert self.node.revision == revision
 
 
 @pytest.fixture
-async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def members(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TwoMembers]:
     monkeypatch.setattr(runner_module, "next_s", lambda check, fraction: 0.06)
     monkeypatch.setattr(runner_module, "TICK_S", 0.01)
-    node = await open_node(NodeConfig(), on_fatal=lambda error: None)
-    world, registry = World(node), NodeRegistry(node)
-    monkeypatch.setattr(node.freshness, "is_cut_off", lambda: world.is_cut_off)
-    world.runner.start()
+    node = await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None)
+    members, registry = TwoMembers(node), NodeRegistry(node)
+    monkeypatch.setattr(node.freshness, "is_cut_off", lambda: members.is_cut_off)
+    members.runner.start()
     try:
         await registry.register(Instance("orders", "o-1", "192.0.2.1", 80), ttl_ms=0)
         await registry.write([PutCheck("orders", "o-1", "", CHECK, "", "")])
-        await until(lambda: world.runner.mine == 1)
-        await until(lambda: world.runner._roster.entries[KEY].state.status == "passing")
-        yield world
+        await wait_until(lambda: members.runner.mine == 1, "the check is assigned")
+        await wait_until(
+            lambda: members.runner._roster.entries[KEY].state.status == "passing",
+            "the check passes",
+        )
+        yield members
     finally:
-        await world.runner.stop()
+        await members.runner.stop()
         await node.stop()
 
 
-async def test_probes_that_began_in_an_outage_are_discarded(world: World) -> None:
+async def test_probes_that_began_in_an_outage_are_discarded(members: TwoMembers) -> None:
     timed_out = asyncio.Event()
 
     async def times_out() -> ProbeResult:
         await timed_out.wait()
         return await fails()
 
-    began, world.here.conduct, world.is_cut_off = world.here.began, times_out, True
-    await until(lambda: world.here.began > began and world.runner._is_cut_off)
-    world.here.conduct, world.is_cut_off = passes, False
-    await until(lambda: not world.runner._is_cut_off)
+    probe_count, members.local.result, members.is_cut_off = (
+        members.local.probe_count,
+        times_out,
+        True,
+    )
+    await wait_until(
+        lambda: members.local.probe_count > probe_count and members.runner._is_cut_off,
+        "a probe runs during the outage",
+    )
+    members.local.result, members.is_cut_off = passes, False
+    await wait_until(lambda: not members.runner._is_cut_off, "the outage has ended")
     timed_out.set()
-    await world.expect_no_write(world.here)
+    await members.expect_no_write(members.local)
 
 
 async def test_failures_just_before_an_outage_is_noticed_are_discarded(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(world.node, "barrier", asyncio.Future)
-    probed, world.here.conduct = world.runner.probed, fails
-    await until(lambda: world.runner.probed > probed)
-    world.is_cut_off = True
-    await until(lambda: world.runner._is_cut_off)
-    assert world.runner._roster.entries[KEY].streak == 0
-    world.here.conduct, world.is_cut_off = passes, False
-    await world.expect_no_write(world.here)
-    assert world.health() == "passing"
+    monkeypatch.setattr(members.node, "barrier", asyncio.Future)
+    probed, members.local.result = members.runner.probed, fails
+    await wait_until(lambda: members.runner.probed > probed, "a probe has failed")
+    members.is_cut_off = True
+    await wait_until(lambda: members.runner._is_cut_off, "the outage is noticed")
+    assert members.runner._roster.entries[KEY].streak == 0
+    members.local.result, members.is_cut_off = passes, False
+    await members.expect_no_write(members.local)
+    assert members.health() == "passing"
 
 
-@pytest.mark.parametrize("conduct", [fails, hangs])
-async def test_a_check_is_critical_only_if_two_members_fail(
-    world: World, monkeypatch: pytest.MonkeyPatch, conduct: Any
+@pytest.mark.parametrize("result", [fails, hangs])
+async def test_check_is_critical_only_if_two_members_fail(
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch, result: Any
 ) -> None:
-    world.add_member(monkeypatch)
-    world.here.conduct = conduct
-    await world.expect_no_write(world.there)
+    members.add_member(monkeypatch)
+    members.local.result = result
+    await members.expect_no_write(members.remote)
 
-    world.here.conduct = world.there.conduct = fails
-    await until(lambda: world.health() == "critical")
-    world.there.conduct = passes
-    await until(lambda: world.health() == "passing")
+    members.local.result = members.remote.result = fails
+    await wait_until(lambda: members.health() == "critical", "the check is critical")
+    members.remote.result = passes
+    await wait_until(lambda: members.health() == "passing", "the check passes")
 
 
-async def test_another_member_confirms_a_timeout_after_the_probing_member_has_left(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_timeout_is_confirmed_after_the_probing_member_leaves(
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def times_out() -> ProbeResult:
         await asyncio.sleep(2 * second_s(CHECK))
         return await fails()
 
-    world.add_member(monkeypatch)
-    world.runner._roster.entries[KEY].prober = "departed"
-    world.here.conduct = times_out
-    await world.expect_no_write(world.there)
+    members.add_member(monkeypatch)
+    members.runner._roster.entries[KEY].prober = "departed"
+    members.local.result = times_out
+    await members.expect_no_write(members.remote)
 
 
-async def test_an_error_response_needs_no_confirmation(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_error_response_needs_no_confirmation(
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def responds_with_error() -> ProbeResult:
         return ProbeResult("critical", "500")
 
-    world.add_member(monkeypatch)
-    revision, world.here.conduct = world.node.revision, responds_with_error
-    await until(lambda: world.node.revision > revision)
+    members.add_member(monkeypatch)
+    revision, members.local.result = members.node.revision, responds_with_error
+    await wait_until(lambda: members.node.revision > revision, "the failure is written")
 
 
-async def test_a_failure_is_detected_if_the_other_member_cannot_probe(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_failure_is_detected_if_the_other_member_cannot_probe(
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def is_unavailable() -> ProbeResult:
         raise Unavailable("The node is gone.")
 
-    world.add_member(monkeypatch)
-    world.here.conduct, world.there.conduct = fails, is_unavailable
-    await until(lambda: world.health() == "critical")
-    assert world.there.began
+    members.add_member(monkeypatch)
+    members.local.result, members.remote.result = fails, is_unavailable
+    await wait_until(lambda: members.health() == "critical", "the check is critical")
+    assert members.remote.probe_count
 
 
-async def test_a_member_probes_only_checks_in_its_own_catalog(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_member_probes_only_checks_in_its_own_catalog(
+    members: TwoMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world.add_member(monkeypatch)
+    members.add_member(monkeypatch)
     other = Check("tcp", kind="tcp", target="192.0.2.2:22", interval_ms=1_000)
-    assert await world.runner._peer_probes.request("other", KEY, other) is None
-    assert not world.there.began
+    assert await members.runner._peer_probes.request("other", KEY, other) is None
+    assert not members.remote.probe_count

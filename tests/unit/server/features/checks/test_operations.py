@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
-from tests.unit.server.api.rest.world import World, opened
+from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.health_checks import Check, NodeEntry, validate_check
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance, UnknownNode
 from waypost.model import Instance
@@ -13,67 +13,66 @@ CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/health")
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
-    """Start an in-memory node."""
-    async with opened() as world:
-        yield world
+async def server() -> AsyncIterator[LocalServer]:
+    async with running_server() as server:
+        yield server
 
 
-async def test_a_check_is_put_reported_shown_and_dropped(world: World) -> None:
-    registry = world.registry
+async def test_check_can_be_added_reported_and_dropped(server: LocalServer) -> None:
+    registry = server.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
 
-    put = await world.features.checks.put("orders", "o-1", CHECK)
+    put = await server.features.checks.put("orders", "o-1", CHECK)
     assert (
         registry.unfiltered.catalog.checks.revision_of("orders")
         == registry.unfiltered.catalog.checks.revision
         == put
     )
     assert registry.unfiltered.record("orders", "o-1").health == "critical"
-    await world.features.checks.report("orders", "o-1", "http", "passing", "200 OK")
+    await server.features.checks.report("orders", "o-1", "http", "passing", "200 OK")
 
     (state,) = registry.unfiltered.catalog.checks.own(("orders", "o-1"))
     assert (state.check, state.status, state.output) == (CHECK, "passing", "200 OK")
     assert registry.unfiltered.record("orders", "o-1").health == "passing"
-    await world.features.checks.drop("orders", "o-1", "http")
+    await server.features.checks.drop("orders", "o-1", "http")
     assert registry.unfiltered.catalog.checks.own(("orders", "o-1")) == ()
     with pytest.raises(UnknownCheck):
-        await world.features.checks.drop("orders", "o-1", "http")
+        await server.features.checks.drop("orders", "o-1", "http")
     with pytest.raises(UnknownInstance):
-        await world.features.checks.put("orders", "o-2", CHECK)
+        await server.features.checks.put("orders", "o-2", CHECK)
 
 
-async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
-    registry = world.registry
+async def test_node_can_be_added_checked_and_dropped(server: LocalServer) -> None:
+    registry = server.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080, node="m-1"), ttl_ms=0)
 
-    put = await world.features.checks.put_node(NodeEntry("m-1", "10.0.0.1"))
+    put = await server.features.checks.put_node(NodeEntry("m-1", "10.0.0.1"))
     assert registry.unfiltered.catalog.nodes.entries == {
         "m-1": NodeEntry("m-1", "10.0.0.1", revision=put)
     }
     assert registry.unfiltered.catalog.nodes.revision == put
-    await world.features.checks.put(
+    await server.features.checks.put(
         "", "", Check("disk", kind="manual"), node="m-1", status="warning"
     )
     assert registry.unfiltered.record("orders", "o-1").health == "warning"
-    await world.features.checks.report("", "", "disk", "critical", "full", node="m-1")
+    await server.features.checks.report("", "", "disk", "critical", "full", node="m-1")
     assert [state.output for state in registry.unfiltered.catalog.checks.of_node("m-1")] == ["full"]
     assert registry.unfiltered.catalog.nodes.on("m-1") == [("orders", "o-1")]
 
-    await world.features.checks.drop_node("m-1")
+    await server.features.checks.drop_node("m-1")
     assert (
         list(registry.unfiltered.catalog.nodes.entries),
         registry.unfiltered.catalog.checks.of_node("m-1"),
     ) == ([], ())
     assert registry.unfiltered.record("orders", "o-1").health == "passing"
     with pytest.raises(UnknownNode):
-        await world.features.checks.drop_node("m-1")
+        await server.features.checks.drop_node("m-1")
 
 
-async def test_listener_is_notified_of_every_check_change_including_output(
-    world: World,
+async def test_listener_is_notified_of_status_and_output_changes(
+    server: LocalServer,
 ) -> None:
-    registry = world.registry
+    registry = server.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
     received: list[tuple[int, list[str]]] = []
 
@@ -81,15 +80,17 @@ async def test_listener_is_notified_of_every_check_change_including_output(
         received.append((revision, list(services)))
 
     stop = registry.unfiltered.on_checks(listen)
-    put = await world.features.checks.put("orders", "o-1", CHECK, status="passing")
-    reported = await world.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
-    await world.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
-    entry = await world.features.checks.put_node(NodeEntry("m-1"))
+    put = await server.features.checks.put("orders", "o-1", CHECK, status="passing")
+    reported = await server.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
+    await server.features.checks.report("orders", "o-1", "http", "passing", "in 3 ms")
+    entry = await server.features.checks.put_node(NodeEntry("m-1"))
     assert received == [(put, ["orders"]), (reported, ["orders"]), (entry, [""])]
-    assert registry.unfiltered.record("orders", "o-1").revision < put, "it was passing all the time"
+    assert registry.unfiltered.record("orders", "o-1").revision < put, (
+        "the instance's health has not changed"
+    )
 
     stop()
-    await world.features.checks.report("orders", "o-1", "http", "critical")
+    await server.features.checks.report("orders", "o-1", "http", "critical")
     assert len(received) == 3
 
 
@@ -120,7 +121,7 @@ async def test_listener_is_notified_of_every_check_change_including_output(
         (Check("a", kind="manual", deregister_after_ms=1), "deregister_after"),
     ],
 )
-def test_a_check_outside_the_limits_is_refused_by_field(check: Check, field: str) -> None:
+def test_invalid_check_is_rejected_with_its_field(check: Check, field: str) -> None:
     with pytest.raises(Invalid) as refused:
         validate_check(check)
     assert refused.value.field == f"check.{field}"
@@ -138,11 +139,11 @@ def test_a_check_outside_the_limits_is_refused_by_field(check: Check, field: str
         Check("a", kind="ttl", ttl_ms=100),
     ],
 )
-def test_a_check_within_the_limits_passes(check: Check) -> None:
+def test_valid_check_is_accepted(check: Check) -> None:
     validate_check(check)
 
 
-async def test_a_check_of_both_or_of_none_is_refused_at_the_api(world: World) -> None:
+async def test_check_needs_exactly_one_owner(server: LocalServer) -> None:
     for owner, node in ((("orders", "o-1"), "m-1"), (("", ""), "")):
         with pytest.raises(Invalid):
-            await world.features.checks.put(*owner, CHECK, node=node)
+            await server.features.checks.put(*owner, CHECK, node=node)

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.ports import free_port
+from tests.support.tcp import Handler
 from tests.unit.server.features.checks.servers import (
-    Conduct,
     Target,
     floods,
     hangs,
@@ -27,8 +27,8 @@ from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddress
 from waypost._server.transport.dialer import Dialer
 
 
-async def run_probe(conduct: Conduct, *, timeout_ms: int = 60_000, **fields: Any) -> ProbeResult:
-    async with target(conduct) as server:
+async def run_probe(handler: Handler, *, timeout_ms: int = 60_000, **fields: Any) -> ProbeResult:
+    async with target(handler) as server:
         check = Check(
             "c",
             kind=fields.pop("kind", "http"),
@@ -60,10 +60,10 @@ async def test_http_status_sets_the_check_status(status: str, expected: str) -> 
     assert f": {status[:3]}" in result.output
 
 
-def redirects(server: Target, **responses: str) -> Conduct:
+def redirects(server: Target, **responses: str) -> Handler:
     """Return a handler that responds to each path with a status and an optional location."""
 
-    async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         server.requests.append(await reader.readuntil(b"\r\n\r\n"))
         path = server.requests[-1].split()[1].decode()
         code, _, target_url = responses[path.strip("/")].partition(" ")
@@ -71,14 +71,14 @@ def redirects(server: Target, **responses: str) -> Conduct:
         writer.write(f"HTTP/1.1 {code} X\r\n{location}Content-Length: 0\r\n\r\n".encode())
         await writer.drain()
 
-    return conduct
+    return handler
 
 
 async def probe_redirects(
     responses: dict[str, str], dialer: Dialer | None = None, **fields: Any
 ) -> tuple[ProbeResult, list[bytes]]:
     async with target(hangs) as server:
-        server.conduct = redirects(server, **responses)
+        server.handler = redirects(server, **responses)
         url = f"http://127.0.0.1:{server.port}/health"
         check = Check("c", kind="http", target=url, timeout_ms=60_000, **fields)
         return await Probes(dialer or Dialer()).probe(check), server.requests
@@ -138,7 +138,7 @@ async def test_redirect_to_another_host_drops_credentials() -> None:
 
 async def test_redirect_to_another_port_drops_credentials() -> None:
     async with target(hangs) as other:
-        other.conduct = redirects(other, well="200")
+        other.handler = redirects(other, well="200")
         responses = {"health": f"302 http://127.0.0.1:{other.port}/well"}
         result, _ = await probe_redirects(responses, headers={"Authorization": "Bearer t"})
 
@@ -208,7 +208,7 @@ async def test_name_is_resolved_once_per_probe() -> None:
     dialer = Dialer()
     dialer._names = ScriptedNames("127.0.0.1", "127.0.0.2")
     async with target(hangs) as server:
-        server.conduct = redirects(server, health="302 /well", well="200")
+        server.handler = redirects(server, health="302 /well", well="200")
         check = Check("c", kind="http", target=f"http://shop.invalid:{server.port}/health")
 
         assert (await Probes(dialer).probe(check)).status == "passing"
@@ -283,7 +283,7 @@ async def test_informational_responses_are_skipped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("conduct", "why"),
+    ("handler", "why"),
     [
         (hangs, "timed out after 0.2 s"),
         (
@@ -298,8 +298,8 @@ async def test_informational_responses_are_skipped() -> None:
         (floods(b"", b"\0" * 1_000), "not HTTP/1"),
     ],
 )
-async def test_misbehaving_target_is_critical(conduct: Conduct, why: str) -> None:
-    result = await run_probe(conduct, timeout_ms=200 if "timed out" in why else 60_000)
+async def test_misbehaving_target_is_critical(handler: Handler, why: str) -> None:
+    result = await run_probe(handler, timeout_ms=200 if "timed out" in why else 60_000)
 
     assert result.status == "critical"
     assert why in result.output

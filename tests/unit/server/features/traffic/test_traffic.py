@@ -36,7 +36,7 @@ def counts(requests: int, errors: int = 0, ms: float = 10) -> Counts:
     return Counts(requests, errors, {bucket_of(int(ms * 1e6)): served} if served else {})
 
 
-class Lab:
+class TrafficHarness:
     """A node's traffic on a fake clock. Every service has one instance per version."""
 
     def __init__(self) -> None:
@@ -58,11 +58,11 @@ class Lab:
     def report(
         self,
         identity: str,
-        given: Counts | Mapping[str, Counts],
+        reported: Counts | Mapping[str, Counts],
         service: str = "orders",
         s: float = 5,
     ) -> None:
-        by_version = {"1": given} if isinstance(given, Counts) else given
+        by_version = {"1": reported} if isinstance(reported, Counts) else reported
         rows = [InstanceCounts(f"i-{v}", v, each) for v, each in by_version.items()]
         self.traffic.report(identity, TrafficReport(identity, round(s * 1000), {service: rows}))
 
@@ -71,11 +71,13 @@ class Lab:
         self.traffic.tick()
         await asyncio.gather(*asyncio.all_tasks() & {cast("Any", self.traffic._closing)})
 
-    async def run(self, rounds: int = 12, **given: Counts | Mapping[str, Counts]) -> ServiceTraffic:
+    async def run(
+        self, rounds: int = 12, **reported: Counts | Mapping[str, Counts]
+    ) -> ServiceTraffic:
         """Let each identity send the same report every five seconds."""
         for _ in range(rounds):
             await self.wait(5)
-            for identity, each in given.items():
+            for identity, each in reported.items():
                 self.report(identity, each)
         return await self.read()
 
@@ -83,82 +85,88 @@ class Lab:
         return await views.service_traffic(self.traffic, service, lambda name: name)
 
 
-def now(traffic: ServiceTraffic) -> TrafficSummary:
+def current_of(traffic: ServiceTraffic) -> TrafficSummary:
     assert traffic.current is not None
     return traffic.current
 
 
 @pytest.mark.parametrize("phase_s", [0.0, 0.01, 2.5, 4.99])
 async def test_rate_is_steady_whenever_it_is_reported_or_read(phase_s: float) -> None:
-    lab, rng, rates = Lab(), random.Random(1), list[float]()
-    await lab.wait(phase_s)
+    harness, rng, rates = TrafficHarness(), random.Random(1), list[float]()
+    await harness.wait(phase_s)
     for _ in range(30):
-        await lab.wait(early_s := rng.uniform(0, 4))
-        if summary := lab.traffic.store.summary("orders"):
+        await harness.wait(early_s := rng.uniform(0, 4))
+        if summary := harness.traffic.store.summary("orders"):
             rates.append(summary.rate)
-        await lab.wait(rest_s := rng.uniform(4.8, 5.2) - early_s)
+        await harness.wait(rest_s := rng.uniform(4.8, 5.2) - early_s)
         period_s = early_s + rest_s
-        lab.report("shop", counts(round(2_000 * period_s)), s=period_s)
+        harness.report("shop", counts(round(2_000 * period_s)), s=period_s)
 
     assert len(rates) > 24
     assert rates == pytest.approx([2_000] * len(rates), rel=0.002)
-    assert (await lab.read()).instances[0].current.rate == pytest.approx(2_000, rel=0.002)
-    series = [rate for rate in (await lab.read()).series.rate if rate][1:]
+    assert (await harness.read()).instances[0].current.rate == pytest.approx(2_000, rel=0.002)
+    series = [rate for rate in (await harness.read()).series.rate if rate][1:]
     assert series == pytest.approx([2_000] * len(series), rel=0.002)
 
 
 async def test_figures_by_version_instance_and_consumer() -> None:
-    seen = await Lab().run(shop={"1": counts(900), "2": counts(100, 20, ms=50)})
+    figures = await TrafficHarness().run(shop={"1": counts(900), "2": counts(100, 20, ms=50)})
 
-    assert (now(seen).rate, now(seen).error_rate, now(seen).requests) == (200, 0.02, 6_000)
-    assert now(seen).p50_ms == pytest.approx(10, rel=0.26)
-    assert now(seen).p99_ms == pytest.approx(50, rel=0.26)
-    assert [(v.version, v.series.rate[-1], v.series.error_rate[-1]) for v in seen.versions] == [
+    assert (
+        current_of(figures).rate,
+        current_of(figures).error_rate,
+        current_of(figures).requests,
+    ) == (200, 0.02, 6_000)
+    assert current_of(figures).p50_ms == pytest.approx(10, rel=0.26)
+    assert current_of(figures).p99_ms == pytest.approx(50, rel=0.26)
+    assert [(v.version, v.series.rate[-1], v.series.error_rate[-1]) for v in figures.versions] == [
         ("1", 180, 0),
         ("2", 20, 0.2),
     ]
-    assert [(i.id, i.current.rate) for i in seen.instances] == [("i-1", 180), ("i-2", 20)]
-    assert [(c.consumer, c.current.rate) for c in seen.consumers or ()] == [("shop", 200)]
-    assert seen.series.rate[-6:] == [None, 200, 200, 200, 200, 200]
-    assert seen.start_ms + seen.step_ms * (len(seen.series.rate) - 5) == EPOCH_S * 1000
+    assert [(i.id, i.current.rate) for i in figures.instances] == [("i-1", 180), ("i-2", 20)]
+    assert [(c.consumer, c.current.rate) for c in figures.consumers or ()] == [("shop", 200)]
+    assert figures.series.rate[-6:] == [None, 200, 200, 200, 200, 200]
+    assert figures.start_ms + figures.step_ms * (len(figures.series.rate) - 5) == EPOCH_S * 1000
 
 
 async def test_figures_are_null_without_reports_and_expire_after_an_hour() -> None:
-    lab = Lab()
-    await lab.run(shop=counts(50))
+    harness = TrafficHarness()
+    await harness.run(shop=counts(50))
 
-    await lab.wait(60)
-    seen = await lab.read()
-    assert (seen.current, seen.instances, seen.series.rate[-1]) == (None, [], None)
-    assert 10 in seen.series.rate
+    await harness.wait(60)
+    figures = await harness.read()
+    assert (figures.current, figures.instances, figures.series.rate[-1]) == (None, [], None)
+    assert 10 in figures.series.rate
 
-    await lab.wait(3_600)
-    assert not any((await lab.read()).series.rate)
-    assert not lab.traffic.store.services
+    await harness.wait(3_600)
+    assert not any((await harness.read()).series.rate)
+    assert not harness.traffic.store.services
 
 
 async def test_report_of_a_long_stall_is_no_spike() -> None:
-    lab = Lab()
-    await lab.wait(300)
-    lab.report("shop", counts(30_000), s=300)
-    await lab.wait(20)
+    harness = TrafficHarness()
+    await harness.wait(300)
+    harness.report("shop", counts(30_000), s=300)
+    await harness.wait(20)
 
-    assert {rate for rate in (await lab.read()).series.rate if rate} == {100}
+    assert {rate for rate in (await harness.read()).series.rate if rate} == {100}
 
 
-async def test_unregistered_names_are_ignored_but_a_crashed_version_still_counts() -> None:
-    lab, seen = Lab(), list[tuple[str, list[str]]]()
-    lab.traffic.on_counts.append(lambda _, name, by_version: seen.append((name, list(by_version))))
-    await lab.wait(5)
-    lab.report("shop", counts(5), "unknown")
-    lab.report("shop", {"2": counts(5), "invented": counts(5)})
-    lab.versions.remove("2")
-    lab.report("shop", {"2": counts(5, 5)})
-    await lab.wait(20)
+async def test_unknown_names_are_ignored_but_removed_versions_count() -> None:
+    harness, figures = TrafficHarness(), list[tuple[str, list[str]]]()
+    harness.traffic.on_counts.append(
+        lambda _, name, by_version: figures.append((name, list(by_version)))
+    )
+    await harness.wait(5)
+    harness.report("shop", counts(5), "unknown")
+    harness.report("shop", {"2": counts(5), "invented": counts(5)})
+    harness.versions.remove("2")
+    harness.report("shop", {"2": counts(5, 5)})
+    await harness.wait(20)
 
-    assert seen == [("orders", ["2"])] * 2
-    traffic = await lab.read()
-    assert (now(traffic).requests, now(traffic).errors) == (10, 5)
+    assert figures == [("orders", ["2"])] * 2
+    traffic = await harness.read()
+    assert (current_of(traffic).requests, current_of(traffic).errors) == (10, 5)
     assert [(each.id, each.current.requests) for each in traffic.instances] == [("i-2", 5)]
 
 
@@ -166,34 +174,38 @@ async def test_unregistered_names_are_ignored_but_a_crashed_version_still_counts
     "lie", [counts(10**7, 10**7), counts(10**7, 10**6), counts(10**7, ms=0.1, errors=10**7 // 2)]
 )
 async def test_one_identity_cannot_fake_errors_against_the_others(lie: Counts) -> None:
-    seen = await Lab().run(a=counts(500), b=counts(500, 2), liar=lie)
+    figures = await TrafficHarness().run(a=counts(500), b=counts(500, 2), liar=lie)
 
-    assert now(seen).error_rate < 0.013
-    assert now(seen).rate == pytest.approx(202)
-    assert now(seen).is_disputed
-    assert [row.consumer for row in seen.consumers or () if row.is_capped] == ["liar"]
-    assert seen.instances[0].current.error_rate < 0.013
+    assert current_of(figures).error_rate < 0.013
+    assert current_of(figures).rate == pytest.approx(202)
+    assert current_of(figures).is_disputed
+    assert [row.consumer for row in figures.consumers or () if row.is_capped] == ["liar"]
+    assert figures.instances[0].current.error_rate < 0.013
 
 
 async def test_one_identity_cannot_hide_the_errors_of_the_others() -> None:
-    seen = await Lab().run(a=counts(500, 100), b=counts(500, 110), liar=counts(10**7))
+    figures = await TrafficHarness().run(a=counts(500, 100), b=counts(500, 110), liar=counts(10**7))
 
-    assert now(seen).error_rate == pytest.approx(0.21, abs=0.01)
+    assert current_of(figures).error_rate == pytest.approx(0.21, abs=0.01)
 
 
 @pytest.mark.parametrize("ms", [0.5, 5_000])
 async def test_one_identity_cannot_fake_the_latency(ms: float) -> None:
-    seen = await Lab().run(a=counts(500), b=counts(500), liar=counts(10**7, ms=ms))
+    figures = await TrafficHarness().run(a=counts(500), b=counts(500), liar=counts(10**7, ms=ms))
 
-    assert (now(seen).p50_ms, now(seen).p99_ms) == pytest.approx((10, 10), rel=0.26)
-    assert now(seen).is_disputed
+    assert (current_of(figures).p50_ms, current_of(figures).p99_ms) == pytest.approx(
+        (10, 10), rel=0.26
+    )
+    assert current_of(figures).is_disputed
 
 
 async def test_one_identity_cannot_blame_one_version() -> None:
     honest = {"1": counts(450), "2": counts(50)}
-    seen = await Lab().run(a=honest, b=honest, liar={"1": counts(10**6), "2": counts(10**4, 10**4)})
+    figures = await TrafficHarness().run(
+        a=honest, b=honest, liar={"1": counts(10**6), "2": counts(10**4, 10**4)}
+    )
 
-    assert seen.versions[1].series.error_rate[-1] == pytest.approx(0.01, abs=0.001)
+    assert figures.versions[1].series.error_rate[-1] == pytest.approx(0.01, abs=0.001)
 
 
 @pytest.mark.parametrize(
@@ -207,129 +219,138 @@ async def test_one_identity_cannot_blame_one_version() -> None:
 async def test_gateway_with_most_calls_counts_in_full(
     others: dict[str, Counts], error_rate: float, is_disputed: bool
 ) -> None:
-    seen = await Lab().run(12, gateway=counts(9_900, 495), **others)
+    figures = await TrafficHarness().run(12, gateway=counts(9_900, 495), **others)
 
-    assert (now(seen).rate, now(seen).error_rate) == (2_000, error_rate)
-    assert now(seen).is_disputed == is_disputed
+    assert (current_of(figures).rate, current_of(figures).error_rate) == (2_000, error_rate)
+    assert current_of(figures).is_disputed == is_disputed
 
 
-async def test_outvoted_consumer_keeps_its_own_row_and_its_uncapped_counts() -> None:
-    lab, uncapped = Lab(), dict[str, Counts]()
-    lab.traffic.on_counts.append(lambda identity, _, some: uncapped.update({identity: some["1"]}))
+async def test_outvoted_consumer_keeps_its_uncapped_counts() -> None:
+    harness, uncapped = TrafficHarness(), dict[str, Counts]()
+    harness.traffic.on_counts.append(
+        lambda identity, _, some: uncapped.update({identity: some["1"]})
+    )
 
-    seen = await lab.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))
+    figures = await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))
 
-    row = (seen.consumers or [])[-1]
+    row = (figures.consumers or [])[-1]
     assert (row.consumer, row.current.rate, row.current.error_rate) == ("unlucky", 100, 0.5)
     assert uncapped["unlucky"] == counts(500, 250)
 
 
-async def test_disputed_service_is_marked_in_the_metrics_until_the_dispute_ends() -> None:
-    lab = Lab()
+async def test_metric_marks_a_service_while_it_is_disputed() -> None:
+    harness = TrafficHarness()
 
     async def disputed(is_shown: bool = True) -> list[tuple[dict[str, str], float]]:
-        metrics = await views.traffic_metrics(lab.traffic, lambda _: is_shown)
+        metrics = await views.traffic_metrics(harness.traffic, lambda _: is_shown)
         return next(each.samples for each in metrics if each.name == "waypost_traffic_disputed")
 
-    await lab.run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
+    await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
     assert await disputed() == [({"service": "orders"}, 1)]
     assert await disputed(is_shown=False) == []
-    await lab.run(a=counts(500), b=counts(500), unlucky=counts(500))
+    await harness.run(a=counts(500), b=counts(500), unlucky=counts(500))
     assert await disputed() == []
 
 
 async def test_disputed_service_does_not_look_healthy_in_top() -> None:
-    seen = await Lab().run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
-    assert now(seen).error_rate < ERROR_RATE_HIGH
-    disputed = ServiceHealth("orders", 2, 2, {"passing": 2}, traffic=now(seen))
-    agreed = replace(disputed, traffic=replace(now(seen), is_disputed=False))
+    figures = await TrafficHarness().run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
+    assert current_of(figures).error_rate < ERROR_RATE_HIGH
+    disputed = ServiceHealth("orders", 2, 2, {"passing": 2}, traffic=current_of(figures))
+    agreed = replace(disputed, traffic=replace(current_of(figures), is_disputed=False))
 
     assert ORDERS["health"](disputed) < ORDERS["health"](agreed)
-    Console(file=(text := io.StringIO()), width=80).print(top._traffic_screen("orders", seen))
+    Console(file=(text := io.StringIO()), width=80).print(top._traffic_screen("orders", figures))
     assert re.search(r"\(all\).*\(disputed\)", text.getvalue())
 
 
 async def test_relayed_service_without_rows_is_ignored() -> None:
-    lab = Lab()
-    await lab.run(shop=counts(500))
+    harness = TrafficHarness()
+    await harness.run(shop=counts(500))
     report = TrafficReport("empty", 5_000, {"orders": [], "invented": []})
 
-    await lab.traffic.take_relayed(0, msgspec.msgpack.encode((0.0, [("", 0.0, report)])))
-    seen = await lab.run(3, shop=counts(500))
+    await harness.traffic._take_relayed(msgspec.msgpack.encode((0.0, [("", 0.0, report)])))
+    figures = await harness.run(3, shop=counts(500))
 
-    assert [row.consumer for row in seen.consumers or ()] == ["shop"]
-    assert list(lab.traffic.store.services) == ["orders"]
+    assert [row.consumer for row in figures.consumers or ()] == ["shop"]
+    assert list(harness.traffic.store.services) == ["orders"]
 
 
 async def test_full_store_evicts_from_the_largest_identity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "SERIES_MAX", 20)
-    lab = Lab()
-    await lab.wait(5)
-    lab.report("early", counts(5), "first")
+    harness = TrafficHarness()
+    await harness.wait(5)
+    harness.report("early", counts(5), "first")
     for number in range(100):
-        lab.report("greedy", counts(5), f"s-{number}")
-    lab.report("late", counts(5), "last")
-    await lab.wait(20)
+        harness.report("greedy", counts(5), f"s-{number}")
+    harness.report("late", counts(5), "last")
+    await harness.wait(20)
 
-    listed = await views.traffic_list(lab.traffic, lambda _: True)
+    listed = await views.traffic_list(harness.traffic, lambda _: True)
     assert {"first", "last"} < set(listed.services)
     assert len(listed.services) == 10
     assert listed.is_partial
-    assert (await lab.read("s-99")).is_partial
+    assert (await harness.read("s-99")).is_partial
 
 
 async def test_rows_of_one_identity_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "ROWS_MAX", 20)
-    lab = Lab()
-    await lab.wait(5)
+    harness = TrafficHarness()
+    await harness.wait(5)
     for number in range(100):
-        lab.report("greedy", counts(5), f"s-{number}")
-    lab.report("late", counts(5))
-    await lab.wait(20)
+        harness.report("greedy", counts(5), f"s-{number}")
+    harness.report("late", counts(5))
+    await harness.wait(20)
 
-    seen = await lab.read()
-    assert (len(seen.instances), now(seen).requests, seen.is_partial) == (1, 5, False)
-    assert now(await lab.read("s-9")).is_partial
-    assert (await lab.read("s-99")).is_partial
+    figures = await harness.read()
+    assert (len(figures.instances), current_of(figures).requests, figures.is_partial) == (
+        1,
+        5,
+        False,
+    )
+    assert current_of(await harness.read("s-9")).is_partial
+    assert (await harness.read("s-99")).is_partial
 
 
 async def test_new_version_replaces_the_oldest_idle_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "VERSIONS_MAX", 2)
-    lab = Lab()
-    lab.versions.append("3")
-    seen = await lab.run(shop=dict.fromkeys("123", counts(5)))
-    assert ([each.version for each in seen.versions], now(seen).rate) == (["1", "2"], 3)
-    assert seen.is_partial
+    harness = TrafficHarness()
+    harness.versions.append("3")
+    figures = await harness.run(shop=dict.fromkeys("123", counts(5)))
+    assert ([each.version for each in figures.versions], current_of(figures).rate) == (
+        ["1", "2"],
+        3,
+    )
+    assert figures.is_partial
 
-    seen = await lab.run(24, shop=dict.fromkeys("23", counts(5)))
-    assert [each.version for each in seen.versions] == ["2", "3"]
-    assert not seen.is_partial
+    figures = await harness.run(24, shop=dict.fromkeys("23", counts(5)))
+    assert [each.version for each in figures.versions] == ["2", "3"]
+    assert not figures.is_partial
 
 
 async def test_reports_slow_down_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reports, "ROWS_PER_S", 5)
-    lab = Lab()
-    await lab.run(3, **dict.fromkeys("abcdefghijklmnop", counts(5)))
-    assert lab.traffic.interval_ms == 15_000
+    harness = TrafficHarness()
+    await harness.run(3, **dict.fromkeys("abcdefghijklmnop", counts(5)))
+    assert harness.traffic.interval_ms == 15_000
 
-    await lab.run()
-    assert lab.traffic.interval_ms == 5_000
+    await harness.run()
+    assert harness.traffic.interval_ms == 5_000
 
 
 async def test_flood_is_rejected_for_its_identity_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reports, "ROWS_PER_SLOT_MAX", 100)
-    lab = Lab()
-    await lab.wait(5)
+    harness = TrafficHarness()
+    await harness.wait(5)
     for _ in range(6):
-        lab.report("flood", counts(1))
+        harness.report("flood", counts(1))
 
     with pytest.raises(Overloaded):
-        lab.report("flood", counts(1))
-    lab.report("shop", counts(1))
+        harness.report("flood", counts(1))
+    harness.report("shop", counts(1))
 
-    await lab.wait(20)
-    assert now(await lab.read()).is_partial
-    lab.report("flood", counts(1))
+    await harness.wait(20)
+    assert current_of(await harness.read()).is_partial
+    harness.report("flood", counts(1))
 
 
 @pytest.mark.parametrize(

@@ -3,12 +3,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.server.registry.sites.world import World
+from tests.unit.server.registry.sites.network import SiteNetwork
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
+async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
     """Provide a factory for sites and clients, and stop them after the test."""
-    async with World() as world:
-        world.folder = tmp_path
-        yield world
+    async with SiteNetwork(tmp_path) as network:
+        yield network

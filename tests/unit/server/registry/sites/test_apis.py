@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from functools import partial
 
 import dns.asyncquery
 import dns.message
@@ -13,10 +12,13 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 from tests.support.nacos_peer import Peer, ports
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.containers import sizes
-from tests.unit.server.api.mounted import Mounted
-from tests.unit.server.registry.sites.world import World, until
+from tests.unit.server.registry.sites.network import SiteNetwork, dig
 from waypost._server.api.consul import spill_over
+from waypost._server.api.consul.blocking_queries import Waits
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 
@@ -30,7 +32,7 @@ SPILLING = (
     "/eureka/vips/orders",
     "orders.service.waypost",
 )
-THERE = (
+REMOTE = (
     "/nacos/v1/ns/instance/list?serviceName=orders.b",
     "/api/v1/services/orders.b",
     "/api/v1/services/orders?site=b",
@@ -43,7 +45,7 @@ THERE = (
     "orders.service.b.dc.consul",
     "orders.b.service.waypost",
 )
-HERE = (
+LOCAL = (
     "/nacos/v1/ns/instance/list?serviceName=orders.a",
     "/api/v1/services/orders.a",
     "/api/v1/services/orders?site=a",
@@ -53,25 +55,29 @@ HERE = (
 )
 
 
-async def dig(site: Mounted, name: str) -> dns.message.Message:
-    host, port = site.server.addresses["dns"].split(":")
-    return await dns.asyncquery.udp(dns.message.make_query(name, "A"), host, 10, int(port))
-
-
-async def hosts(site: Mounted, what: str) -> str:
-    """The last digits of the addresses in the answer for a path or a DNS name."""
-    text = (await site.client.get(what)).text if what[0] == "/" else str(await dig(site, what))
+async def hosts(site: LocalServer, name: str) -> str:
+    """Return the last digits of the addresses in the response for a path or a DNS name."""
+    text = (await site.client.get(name)).text if name[0] == "/" else str(await dig(site, name))
     return "".join(sorted(set(re.findall(r"127\.0\.0\.(\d)", text))))
 
 
-async def test_every_api_prefers_this_site_spills_over_and_comes_back(world: World) -> None:
-    a, b, _ = await world.pair()
+async def wait_for_hosts(site: LocalServer, path: str, expected: str) -> None:
+    async def has_hosts() -> bool:
+        return await hosts(site, path) == expected
 
-    async def expect(here: str, there: str) -> None:
-        wanted = dict.fromkeys(SPILLING, here or there) | {"/eureka/apps?regions=b,x": here + there}
-        wanted |= dict.fromkeys(THERE, there) | dict.fromkeys(HERE, here)
+    await wait_until(has_hosts, f"{path} lists the hosts {expected}")
+
+
+async def test_every_api_prefers_the_local_site_and_spills_over(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair()
+
+    async def expect(local: str, remote: str) -> None:
+        expected = dict.fromkeys(SPILLING, local or remote) | {
+            "/eureka/apps?regions=b,x": local + remote
+        }
+        expected |= dict.fromkeys(REMOTE, remote) | dict.fromkeys(LOCAL, local)
         await a.request("/api/v1/services/orders.b?consistency=linearizable")
-        assert {what: await hosts(a, what) for what in wanted} == wanted
+        assert {name: await hosts(a, name) for name in expected} == expected
 
     await expect("1", "2")
     await a.registry.deregister("orders", "near")
@@ -83,32 +89,32 @@ async def test_every_api_prefers_this_site_spills_over_and_comes_back(world: Wor
     await expect("1", "3")
 
 
-async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World) -> None:
-    a = await world.site("a", b=(await world.relay()).address)
+async def test_query_for_a_site_that_was_never_reached_fails(network: SiteNetwork) -> None:
+    a = await network.site("a", b=(await network.relay()).address)
 
     lists = {"/eureka/apps"}
 
-    for what in {*THERE, *SPILLING, "/api/v1/watch?service=orders"} - lists:
-        if what[0] == "/":
-            async with a.client.stream("GET", what) as response:
-                assert response.status_code >= 500, what
+    for name in {*REMOTE, *SPILLING, "/api/v1/watch?service=orders"} - lists:
+        if name[0] == "/":
+            async with a.client.stream("GET", name) as response:
+                assert response.status_code >= 500, name
         else:
-            assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL, what
+            assert (await dig(a, name)).rcode() == dns.rcode.SERVFAIL, name
     await a.request("/api/v1/services?site=b", 503)
-    peer = await Peer.connect(a.server.addresses["nacos"])
-    world.callback(peer.transport.abort)
+    peer = await Peer.connect(a.addresses["nacos"])
+    network.callback(peer.transport.abort)
     for read in (peer.find, peer.subscribe):
         with pytest.raises(AssertionError, match="site b"):
             await read("orders")
     assert (await dig(a, "orders.service.a.waypost")).rcode() == dns.rcode.NXDOMAIN
 
     await a.register("orders", "near", host="127.0.0.1")
-    assert {await hosts(a, what) for what in (*SPILLING, *HERE)} == {"1"}
+    assert {await hosts(a, name) for name in (*SPILLING, *LOCAL)} == {"1"}
     assert (await dig(a, "tag.orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
 
 
-async def test_missing_site_does_not_hide_the_removal_of_a_local_instance(world: World) -> None:
-    a = await world.site("a", b=(await world.relay()).address)
+async def test_missing_site_does_not_hide_a_local_removal(network: SiteNetwork) -> None:
+    a = await network.site("a", b=(await network.relay()).address)
     await a.register("orders", "near", host="127.0.0.1")
     assert await hosts(a, "orders.service.waypost") == "1"
 
@@ -117,11 +123,11 @@ async def test_missing_site_does_not_hide_the_removal_of_a_local_instance(world:
     await assert_orders_is_empty(a)
 
 
-async def test_node_stops_waiting_for_a_site_that_stays_down(world: World) -> None:
-    a = await world.site("a", b=(await world.relay()).address)
+async def test_node_stops_waiting_for_a_site_that_stays_down(network: SiteNetwork) -> None:
+    a = await network.site("a", b=(await network.relay()).address)
     assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.SERVFAIL
-    assert a.server._links is not None
-    (site,) = a.server._links.sites
+    assert a._links is not None
+    (site,) = a._links.sites
 
     site.awaited_until_s = 0
 
@@ -129,17 +135,17 @@ async def test_node_stops_waiting_for_a_site_that_stays_down(world: World) -> No
     assert (await dig(a, "orders.service.b.waypost")).rcode() == dns.rcode.SERVFAIL
 
 
-async def assert_orders_is_empty(site: Mounted) -> None:
-    for what in SPILLING:
-        if what[0] == "/":
-            assert (await site.client.get(what)).status_code < 500, what
+async def assert_orders_is_empty(site: LocalServer) -> None:
+    for name in SPILLING:
+        if name[0] == "/":
+            assert (await site.client.get(name)).status_code < 500, name
         else:
-            assert (await dig(site, what)).rcode() == dns.rcode.NXDOMAIN
-        assert await hosts(site, what) == "", what
+            assert (await dig(site, name)).rcode() == dns.rcode.NXDOMAIN
+        assert await hosts(site, name) == "", name
 
 
-async def test_eureka_lists_local_instances_while_a_region_is_missing(world: World) -> None:
-    a = await world.site("a", b=(await world.relay()).address)
+async def test_eureka_lists_local_instances_while_a_region_is_missing(network: SiteNetwork) -> None:
+    a = await network.site("a", b=(await network.relay()).address)
     await a.register("orders", "near", host="127.0.0.1")
 
     response = await a.client.get("/eureka/apps?regions=b")
@@ -148,12 +154,12 @@ async def test_eureka_lists_local_instances_while_a_region_is_missing(world: Wor
     assert "ORDERS" in response.text
 
 
-async def test_xds_client_keeps_its_endpoints_until_a_site_is_copied(world: World) -> None:
-    b, link = await world.site("b"), await world.relay()
-    a = await world.site("a", xds=True, b=link.address)
+async def test_xds_client_keeps_its_endpoints_until_a_site_is_copied(network: SiteNetwork) -> None:
+    b, link = await network.site("b"), await network.relay()
+    a = await network.site("a", xds=True, b=link.address)
     await a.register("pay", "near")
     request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "pay"], version_info="7")
-    async with grpc.aio.insecure_channel(a.server.addresses["xds"]) as channel:
+    async with grpc.aio.insecure_channel(a.addresses["xds"]) as channel:
         call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
 
         async def read() -> list[str]:
@@ -165,12 +171,12 @@ async def test_xds_client_keeps_its_endpoints_until_a_site_is_copied(world: Worl
             ]
 
         assert await read() == ["pay"]
-        link.lead_to(b)
+        link.switch(b.native_address)
         assert await read() == ["orders"]
 
 
-async def test_consuls_clients_can_only_read_services_of_another_datacenter(world: World) -> None:
-    a, b, _ = await world.pair()
+async def test_consul_api_only_reads_services_of_another_datacenter(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair()
     revisions = a.registry.unfiltered.revision, b.registry.unfiltered.revision
     node = {"Node": "n", "Address": "127.0.0.9"}
 
@@ -183,10 +189,14 @@ async def test_consuls_clients_can_only_read_services_of_another_datacenter(worl
     assert (a.registry.unfiltered.revision, b.registry.unfiltered.revision) == revisions
 
 
-async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: World) -> None:
-    a, b, _ = await world.pair()
+async def test_blocking_query_wakes_for_changes_at_each_site(
+    network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_waits, hold = set[Waits](), Waits.hold  # Each datacenter has its own Waits.
+    monkeypatch.setattr(Waits, "hold", lambda self, *args: all_waits.add(self) or hold(self, *args))
+    a, b, _ = await network.pair()
     orders = "/v1/health/service/orders?passing"
-    for path, change, wanted in (
+    for path, change, expected in (
         (orders, lambda: a.registry.set_health("orders", "near", "critical"), "far"),
         (orders, lambda: b.register("orders", "second"), "second"),
         (f"{orders}&dc=b", lambda: b.register("orders", "third"), "third"),
@@ -195,42 +205,42 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
         ("/v1/health/service/pay?passing", lambda: b.registry.deregister("pay", "first"), "[]"),
         ("/v1/catalog/services?dc=b", lambda: b.register("stock", "s"), "stock"),
     ):
-        index = int((await a.request(path)).headers["x-consul-index"])
+        index = await index_of(a, path)
         waiting = asyncio.create_task(a.request(f"{path}&index={index}"))
-        assert not (await asyncio.wait([waiting], timeout=0.1))[0], wanted
+        await wait_until(lambda: any(map(len, all_waits)), f"{path} is blocked")
         await change()
         response = await waiting
-        assert wanted in response.text
+        assert expected in response.text
         assert index < int(response.headers["x-consul-index"]) < 2**53
 
 
 async def test_unused_indexes_of_remote_services_are_freed(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spill_over, "UNUSED_S", 0)
-    a, b, _ = await world.pair()
+    a, b, _ = await network.pair()
     counts = set[int]()
     for number in range(3):
         await b.register(f"job-{number}", "only", host="127.0.0.1")
-        await until(partial(hosts, a, f"/v1/health/service/job-{number}"), "1")
-        counts.add(sizes(a.server)["ConsulState.timed_indexes"])
+        await wait_for_hosts(a, f"/v1/health/service/job-{number}", "1")
+        counts.add(sizes(a)["ConsulState.timed_indexes"])
 
     assert len(counts) == 1
     assert counts != {0}
 
 
-async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
-    world: World,
+async def test_consul_index_is_equal_at_nodes_with_different_copies(
+    network: SiteNetwork,
 ) -> None:
-    first, b, link = await world.pair()
+    first, b, link = await network.pair()
     for port in range(1, 10):
         await b.register("pay", "p", port=port)
     await first.request("/v1/health/service/pay?dc=b&consistent")
-    anew = await world.site("b")
-    await anew.register("pay", "p", host="127.0.0.3")
-    link.lead_to(anew)
-    await until(lambda: hosts(first, "/v1/health/service/pay"), "3")
-    second = await world.site("a", b=link.address)
+    replacement = await network.site("b")
+    await replacement.register("pay", "p", host="127.0.0.3")
+    link.switch(replacement.native_address)
+    await wait_for_hosts(first, "/v1/health/service/pay", "3")
+    second = await network.site("a", b=link.address)
 
     for path in ("/v1/health/service/pay?dc=b", "/v1/health/service/pay?passing"):
         for one, other in ((first, second), (second, first)):
@@ -239,15 +249,15 @@ async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
             assert moved.headers["x-consul-index"] == index
 
 
-async def test_an_event_stream_of_several_services_may_name_a_site(world: World) -> None:
-    a, _, _ = await world.pair()
+async def test_event_stream_of_several_services_accepts_a_site(network: SiteNetwork) -> None:
+    a, _, _ = await network.pair()
     async with a.client.stream("GET", "/api/v1/watch?service=orders.b&service=pay") as stream:
         events = (line async for line in stream.aiter_lines() if line.startswith("data:"))
         assert '"far"' in await anext(events)
 
 
-async def test_an_event_stream_of_several_services_spills_over(world: World) -> None:
-    a, b, _ = await world.pair()
+async def test_event_stream_of_several_services_spills_over(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair()
     async with a.client.stream("GET", "/api/v1/watch?service=orders&service=pay") as stream:
         events = (line async for line in stream.aiter_lines() if '"service"' in line)
         assert '"site"' not in await anext(events)
@@ -255,44 +265,45 @@ async def test_an_event_stream_of_several_services_spills_over(world: World) -> 
         assert re.search(r'"near".*"site":"b"', await anext(events))
 
 
-async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> None:
-    a, b, _ = await world.pair(xds=True)
+async def test_xds_reports_the_site_as_the_region(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair(xds=True)
     reported: dict[str, list[tuple[str, int]]] = {}
     request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "orders.b"])
-    async with grpc.aio.insecure_channel(a.server.addresses["xds"]) as channel:
+    async with grpc.aio.insecure_channel(a.addresses["xds"]) as channel:
         call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
 
-        async def read() -> object:
-            await call.write(request.SerializeToString())
-            response = DiscoveryResponse.FromString(await call.read())
-            request.version_info, request.response_nonce = response.version_info, response.nonce
-            for resource in response.resources:
-                each = ClusterLoadAssignment.FromString(resource.value)
-                reported[each.cluster_name] = [
-                    (e.locality.region, len(e.lb_endpoints)) for e in each.endpoints
-                ]
-            return reported
+        async def read_until(expected: object) -> None:
+            while reported != expected:
+                await call.write(request.SerializeToString())
+                response = DiscoveryResponse.FromString(await call.read())
+                request.version_info, request.response_nonce = response.version_info, response.nonce
+                for resource in response.resources:
+                    each = ClusterLoadAssignment.FromString(resource.value)
+                    reported[each.cluster_name] = [
+                        (e.locality.region, len(e.lb_endpoints)) for e in each.endpoints
+                    ]
 
-        await until(read, {"orders": [("", 1)], "orders.b": [("b", 1)]})
+        await read_until({"orders": [("", 1)], "orders.b": [("b", 1)]})
         await a.registry.deregister("orders", "near")
-        await until(read, {"orders": [("b", 1)], "orders.b": [("b", 1)]})
+        await read_until({"orders": [("b", 1)], "orders.b": [("b", 1)]})
         await b.register("orders", "second", host="127.0.0.3")
-        await until(read, {"orders": [("b", 2)], "orders.b": [("b", 2)]})
+        await read_until({"orders": [("b", 2)], "orders.b": [("b", 2)]})
 
 
-async def test_a_subscriber_of_nacos_is_pushed_what_spills_over(world: World) -> None:
-    a, b, _ = await world.pair()
-    here, there = [await Peer.connect(each.server.addresses["nacos"]) for each in (a, b)]
-    for peer in (here, there):
-        world.callback(peer.transport.abort)
+async def test_nacos_subscriber_receives_spill_over_instances(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair()
+    local, remote = [await Peer.connect(each.addresses["nacos"]) for each in (a, b)]
+    for peer in (local, remote):
+        network.callback(peer.transport.abort)
 
-    async def pushed() -> list[int]:
-        return ports(await here.pushed())
+    async def read_until(expected: list[int]) -> None:
+        while ports(await local.pushed()) != expected:
+            pass
 
-    await here.subscribe("G@@Pay")
-    await there.register("G@@Pay", 2)
-    await until(pushed, [2])
-    await here.register("G@@Pay", 1)
-    await until(pushed, [1])
-    assert await here.find("G@@Pay.b") == [2]
-    assert await here.find("orders", namespace="b") == []
+    await local.subscribe("G@@Pay")
+    await remote.register("G@@Pay", 2)
+    await read_until([2])
+    await local.register("G@@Pay", 1)
+    await read_until([1])
+    assert await local.find("G@@Pay.b") == [2]
+    assert await local.find("orders", namespace="b") == []

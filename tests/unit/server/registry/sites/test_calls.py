@@ -5,19 +5,20 @@ import asyncio
 import httpx
 import pytest
 
-from tests.unit.server.registry.sites.world import World, ids, until
+from tests.support.waiting import wait_until
+from tests.unit.server.registry.sites.network import SiteNetwork, ids
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
 
 @pytest.mark.blocked_hosts("web.a", "web.b")
-async def test_a_url_may_name_a_site(world: World) -> None:
-    a, b, _ = await world.pair()
+async def test_url_host_can_name_a_site(network: SiteNetwork) -> None:
+    a, b, _ = await network.pair()
     for site in (a, b):
-        port = int(site.server.http_address.rpartition(":")[2])
+        port = int(site.http_address.rpartition(":")[2])
         await site.register("web", "w", host="127.0.0.1", port=port)
     await a.request("/api/v1/services/web.b?consistency=linearizable")
-    transport = AsyncTransport(Balancer(await world.client(a)))
+    transport = AsyncTransport(Balancer(await network.client(a)))
 
     async with httpx.AsyncClient(transport=transport, headers={"host": "localhost"}) as http:
         for host, site in (("web.b", b), ("web.a", a), ("web", a), ("web.b.waypost", b)):
@@ -25,11 +26,11 @@ async def test_a_url_may_name_a_site(world: World) -> None:
             assert status.json()["cluster"] == site.registry.status().cluster
 
 
-async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None:
-    eu = await world.site("eu")
+async def test_public_host_name_is_not_mapped_to_a_service(network: SiteNetwork) -> None:
+    eu = await network.site("eu")
     for service in ("europa", "cloud/example"):
         await eu.register(service, "one")
-    balancer = Balancer(await world.client(await world.site("a", eu=eu.server.native_address)))
+    balancer = Balancer(await network.client(await network.site("a", eu=eu.native_address)))
 
     for host in ("europa.eu", "example.cloud", "127.0.0.1"):
         assert await balancer._router.find_async(host) is None
@@ -37,15 +38,15 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
 
 
 @pytest.mark.blocked_hosts("orders.b")
-async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: World) -> None:
-    a, _, _ = await world.pair()
-    way = await world.relay()
-    client = await world.client(way.address)
+async def test_site_names_are_learned_after_a_late_connect(network: SiteNetwork) -> None:
+    a, _, _ = await network.pair()
+    relay = await network.relay()
+    client = await network.client(relay.address)
     balancer = Balancer(client)
     assert await balancer._router.find_async("orders.b") is None
 
-    way.lead_to(a)
-    await until(lambda: client._core.site_names, ("a", "b"))
+    relay.switch(a.native_address)
+    await wait_until(lambda: client._core.site_names == ("a", "b"), "the client knows both sites")
 
     route = await asyncio.to_thread(balancer._router.find, "orders.b")
     assert route is not None

@@ -1,0 +1,63 @@
+"""In-process sites, connected by links that a test can cut."""
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import dns.asyncquery
+import dns.message
+
+import waypost
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.tcp import Relay, relay_to
+from waypost._server.api.dns.settings import DnsSettings
+from waypost.model import Record
+
+
+class SiteNetwork(contextlib.AsyncExitStack):
+    """Starts sites, relays and clients, and stops them on exit."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self.folder = folder
+
+    async def relay(self, site: LocalServer | None = None) -> Relay:
+        return await self.enter_async_context(relay_to(site.native_address if site else ""))
+
+    async def site(
+        self, name: str, *, secured: bool = False, xds: bool = False, **sites: str
+    ) -> LocalServer:
+        return await self.enter_async_context(
+            running_server(
+                secured_config(self.folder / name) if secured else None,
+                datacenter=name,
+                sites=sites,
+                dns_port=0,
+                dns=DnsSettings(datacenter=name),
+                xds_port=0 if xds else None,
+            )
+        )
+
+    async def pair(self, **options: Any) -> tuple[LocalServer, LocalServer, Relay]:
+        """Return site a, site b and the link from a to b. Each site has one instance of orders."""
+        b = await self.site("b")
+        await b.register("orders", "far", host="127.0.0.2")
+        link = await self.relay(b)
+        a = await self.site("a", b=link.address, **options)
+        if not options.get("secured"):
+            await a.register("orders", "near", host="127.0.0.1")
+        return a, b, link
+
+    async def client(self, site: LocalServer | str) -> waypost.Registry:
+        address = site if isinstance(site, str) else site.native_address
+        return await self.enter_async_context(waypost.connect(address, cache_dir=None))
+
+
+async def dig(site: LocalServer, name: str) -> dns.message.Message:
+    host, port = site.host_and_port("dns")
+    return await dns.asyncquery.udp(dns.message.make_query(name, "A"), host, 10, port)
+
+
+def ids(records: Iterable[Record]) -> list[str]:
+    return sorted(record.instance.id for record in records)
