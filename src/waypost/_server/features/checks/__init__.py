@@ -1,8 +1,7 @@
 """Health checks, the sessions of agents, and tests of advertised addresses.
 
-``operations`` adds checks and stores their results. ``runner`` schedules the probes and judges
-their results. ``assignment`` decides
-which node runs a check. ``schedule`` computes probe times and applies the failure thresholds.
-``probe`` runs a single probe using ``http_probe``, ``grpc_probe`` or ``script_probe``. ``alias``
-mirrors the health of another instance.
+``operations`` adds checks and stores the results that clients report. ``runner`` schedules the
+probes and judges their results, and ``assignment`` decides which node runs a check. ``probe`` runs
+a single probe, and ``alias`` mirrors the health of another instance. ``ttl_checks`` and ``reaping``
+handle the deadlines, and ``proposals`` writes the outcomes to the log.
 """

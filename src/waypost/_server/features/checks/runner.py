@@ -15,8 +15,6 @@ the agent exists, and deregisters the instance if the check stays critical.
 A node that has lost contact with the quorum keeps probing but writes no results. When it regains
 the quorum, it discards the failures that it has counted and the probes that are still running.
 Clients may have been unable to report TTL checks during the outage, so all TTLs restart as well.
-While many providers are silent together (see ``eviction_pause``), TTL checks do not expire if that
-would leave a service without usable instances, and expired checks deregister no instances.
 
 The number of concurrent probes is limited by two separate pools, called lanes. If a critical
 check's probe times out, the check moves to the second lane until its target responds. Unresponsive
@@ -27,36 +25,23 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from random import Random
 from typing import Final
 
 import msgspec
 
-from waypost._protocol.commands import (
-    Command,
-    Deregister,
-    DropNode,
-    Outcome,
-    ReapCheck,
-    ReportCheck,
-    encode_part,
-)
 from waypost._protocol.health_checks import (
     BY_AGENT,
     Check,
     CheckKey,
     CheckState,
     NodeName,
-    agent_session,
     alias_target,
-    is_agent_session,
 )
 from waypost._server.catalog.state import Applied
-from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.features.checks.alias import result_of_alias
 from waypost._server.features.checks.assignment import (
     at_host,
@@ -69,6 +54,8 @@ from waypost._server.features.checks.assignment import (
 from waypost._server.features.checks.peer_probes import PeerProbes, member_after
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.proposals import Proposals
+from waypost._server.features.checks.reaping import Reaper
 from waypost._server.features.checks.roster import Roster, RosterEntry
 from waypost._server.features.checks.schedule import (
     appears_in_s,
@@ -77,9 +64,9 @@ from waypost._server.features.checks.schedule import (
     next_s,
     second_s,
 )
+from waypost._server.features.checks.ttl_checks import TtlChecks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
-from waypost._server.registry.sessions.eviction_pause import OVERDUE_SHARE
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Revision, ServiceName
@@ -114,18 +101,6 @@ STARTS_PER_S: Final = 1_000
 
 The limit prevents a burst of connections when many checks are assigned together.
 """
-RETRY_S: Final = 1.0
-"""The delay before retrying a write that expires a TTL check or deregisters an instance.
-
-The delay gives the first attempt time to commit.
-"""
-AGENT_FAILOVER_S: Final = 6.0
-"""The time in which an agent leaves a dead node and delivers the renewals that it was holding.
-
-An agent that takes longer loses its session anyway.
-"""
-TTL_EXPIRED: Final = "TTL expired"
-"""The start of the output of a TTL check that was not renewed in time."""
 RENEW_TTL: Final = "check-heard"
 """The name of the RPC that forwards a TTL renewal to the node that runs the check.
 
@@ -135,8 +110,6 @@ The request body is the check key.
 _NO_AGENT: Final = ProbeResult(
     "critical", "The check was registered through an agent that no longer serves this instance."
 )
-_REMOVED_AT_ONCE: Final = 256
-"""The maximum number of a dead machine's instances per write, which keeps log entries small."""
 
 _decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -185,8 +158,9 @@ class CheckRunner:
         self._scan_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None
         self._is_cut_off = False
-        self._reconnected_s = 0.0
-        """The event loop time at which this node last restarted or regained the quorum."""
+        self._proposals = Proposals(node, lambda: self._is_cut_off, self._probe_in)
+        self._ttls = TtlChecks(node, self._proposals)
+        self._reaper = Reaper(node, self._proposals)
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
 
@@ -202,7 +176,7 @@ class CheckRunner:
         self._scan(is_first=True)
         if self._roster.entries:
             # A restarted node does not know yet whether eviction is paused.
-            self._reconnected_s = self._loop.time()
+            self._reaper.postpone()
         self._on_tick()
 
     async def stop(self) -> None:
@@ -242,16 +216,15 @@ class CheckRunner:
             for entry in self._roster.entries.values():
                 self._assign(entry)
         if self._is_cut_off and not self._node.is_cut_off:
-            self._reconnected_s = self._loop.time()
+            self._reaper.postpone()
             for entry in self._roster.entries.values():
-                self._renew(entry)
+                self._ttls.restart(entry)
                 entry.cancel_probes()
                 entry.streak = 0
         self._is_cut_off = self._node.is_cut_off
 
     def _live_members(self) -> tuple[str, ...]:
-        node = self._node
-        peers = node.peers
+        node, peers = self._node, self._node.peers
         self._members = members = node.engine.status.members
         now = node.clock()
         return tuple(
@@ -273,7 +246,7 @@ class CheckRunner:
             self._assign(entry)
         for entry in changes.updated:
             if entry.is_mine:
-                self._arm_reaping(entry)
+                self._reaper.arm(entry)
         self._scan_duration_s = time.perf_counter() - began_s
 
     def _assign(self, entry: RosterEntry) -> None:
@@ -289,15 +262,14 @@ class CheckRunner:
             entry.prober = self._node.name
             check = entry.state.check
             if check.kind == "ttl":
-                self._renew(entry)
-                self._arm_ttl(entry)
+                self._ttls.start(entry)
             elif check.kind != "manual":
                 if check.kind == "alias":
                     entry.follows, _ = alias_target(check)
                     self._aliases.setdefault(entry.follows, set()).add(entry)
                 spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
                 self._probe_in(entry, self._random.random() * spread_s)
-            self._arm_reaping(entry)
+            self._reaper.arm(entry)
         elif entry.is_mine and not is_mine:
             self._stop_check(entry)
 
@@ -450,7 +422,7 @@ class CheckRunner:
         self._has_warned = True
 
     def _take_result(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
-        state = self._state(entry)
+        state = self._proposals.state_of(entry)
         if state is None or entry.is_proposing:
             return
         check = state.check
@@ -460,7 +432,7 @@ class CheckRunner:
             # The status stays critical, but store the probe's output so that users can see why the
             # check is failing.
             if not state.output and state.status == "critical":
-                self._propose(entry, result)
+                self._proposals.report(entry, result)
             self._probe_in(entry, appears_in_s(check, left_s))
             return
         entry.appears_by_s = 0.0
@@ -468,7 +440,7 @@ class CheckRunner:
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
         if is_first or is_other or (is_sure and result.status != state.status):
-            self._propose(entry, result)
+            self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
             # The result differs from the current status. Probe again soon to confirm the result,
             # instead of waiting for a full interval.
@@ -508,13 +480,10 @@ class CheckRunner:
                 continue
             check = entry.state.check
             if check.kind == "ttl":
-                if (state := self._state(entry)) and not state.output.startswith(TTL_EXPIRED):
-                    self._heard(entry)
-                else:
-                    self._renew(entry)
+                self._ttls.reported(entry)
             elif is_again and check.kind != "manual":
                 # Read the state from the catalog, because ``entry.state`` may be stale.
-                state = self._state(entry)
+                state = self._proposals.state_of(entry)
                 if state is not None and state.status == "critical":
                     # The check was registered again, so the service has probably restarted and may
                     # not be listening yet. Start a new grace period for the check.
@@ -542,176 +511,4 @@ class CheckRunner:
 
     def _renew_own_ttl(self, key: CheckKey) -> bool:
         entry = self._roster.entries.get(key)
-        if entry is None or not entry.is_mine or self._node.is_cut_off:
-            return False
-        state = self._state(entry)
-        if state is None or state.status == "critical" or entry.is_proposing:
-            # The check may have just expired. A renewal would then change the check's status, and
-            # that requires a log write.
-            return False
-        self._heard(entry)
-        return True
-
-    def _heard(self, entry: RosterEntry) -> None:
-        """Record a renewal by the check's provider."""
-        interval_s = self._loop.time() - entry.renewed_s
-        entry.renewal_interval_s = max(entry.renewal_interval_s, interval_s)
-        self._renew(entry)
-        self._node.eviction_pause.heard(entry.key)
-
-    def _renew(self, entry: RosterEntry) -> None:
-        entry.renewed_s = self._loop.time()
-        entry.due_s = entry.renewed_s + entry.state.check.ttl_ms / 1000
-
-    def _on_ttl_timer(self, entry: RosterEntry) -> None:
-        """Expire a TTL check if it was not renewed in time, and reschedule the check's timer."""
-        now_s = self._loop.time()
-        late_s = now_s - entry.due_s
-        state = self._state(entry)
-        ttl_ms = entry.state.check.ttl_ms
-        silent_ms = ttl_ms + int(late_s * 1000)
-        is_pending = state is not None and state.status != "critical"
-        if is_pending and silent_ms >= OVERDUE_SHARE * ttl_ms:
-            self._node.eviction_pause.overdue(entry.key, silent_ms, ttl_ms)
-        if late_s >= TICK_S and is_pending:
-            # The timer fired late, which means that this process was stalled. A renewal may still
-            # be waiting to be read, so postpone the expiry.
-            entry.due_s = now_s + min(late_s, RETRY_S)
-        elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
-            entry.due_s = now_s + RETRY_S / 20
-        elif late_s >= 0:
-            if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
-                last = f" Last output: {state.output}" if state.output else ""
-                why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
-                if is_agent_session(state):
-                    why = "Agent not live or unreachable"
-                self._propose(entry, ProbeResult("critical", why))
-            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
-        self._arm_ttl(entry)
-
-    def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
-        """Return True if an agent may be failing over with a timely renewal of this TTL check.
-
-        That is possible if a member fell silent shortly before the check's deadline.
-        """
-        node, (service, instance_id, machine, _) = self._node, entry.key
-        if is_agent_session(entry.state):
-            return False
-        machine = machine or node.catalog.services.record((service, instance_id)).instance.node
-        if agent_session(node.catalog.checks.of_node(machine)) is None:
-            return False
-        overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
-        return any(
-            overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S
-            for name in self._members
-            if name != node.name
-        )
-
-    def _arm_ttl(self, entry: RosterEntry) -> None:
-        """Schedule a TTL check's timer for when the check is overdue, or else when it expires."""
-        now_s = self._loop.time()
-        overdue_s = entry.due_s - (1 - OVERDUE_SHARE) * entry.state.check.ttl_ms / 1000 + 0.002
-        at_s = overdue_s if overdue_s > now_s + 0.001 else max(entry.due_s, now_s + 0.001)
-        entry.timer = self._loop.call_at(at_s, self._on_ttl_timer, entry)
-
-    def _is_kept(self, entry: RosterEntry) -> bool:
-        """Return True if a TTL check keeps its status because eviction is paused.
-
-        The instance does not become suspect and still receives calls, so it is kept only if its
-        service has no other usable instance. A check that a lock session depends on always expires
-        on time.
-        """
-        service, instance_id, _, check_id = entry.key
-        catalog = self._node.catalog
-        if not service:
-            return False
-        node = catalog.services.record((service, instance_id)).instance.node
-        references = {check_id, bound_check(service, check_id)}
-        for name in catalog.lock_sessions.dependent.get(node, ()):
-            lock_session = catalog.lock_sessions.find(name)
-            if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
-                return False
-        return self._node.eviction_pause.keeps(
-            entry.key, interval_ns=int(entry.renewal_interval_s * 1e9), only_if_all_silent=True
-        )
-
-    # Proposals
-
-    def _arm_reaping(self, entry: RosterEntry) -> None:
-        state = entry.state
-        after_ms = state.check.deregister_after_ms
-        if entry.reap is not None:
-            entry.reap.cancel()
-            entry.reap = None
-        if after_ms and (state.service or is_agent_session(state)) and state.status == "critical":
-            gone_ms = self._node.catalog.now_ms - state.since_ms
-            delay_s = max(0, after_ms - gone_ms) / 1000
-            entry.reap = self._loop.call_later(delay_s, self._reap, entry)
-
-    def _reap(self, entry: RosterEntry) -> None:
-        state = self._state(entry)
-        if state is None or state.status != "critical":
-            return
-        # Schedule a retry in case the deregistration is not committed.
-        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)
-        check = state.check
-        may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
-        if self._loop.time() < self._reconnected_s + may_recover_s:
-            # Don't deregister the instance yet, because this node regained its quorum only
-            # recently. The instance may have recovered during the outage, when it could not report
-            # its status.
-            return
-        if self._node.eviction_pause.keeps(entry.key):
-            return
-        if state.service:
-            self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
-            return
-        # An instance with a session is kept alive by its provider, and not by the agent.
-        catalog = self._node.catalog
-        keys = (
-            k for k in catalog.nodes.each_on(state.node) if not catalog.services.record(k).session
-        )
-        removals = [Deregister(*key) for key in islice(keys, _REMOVED_AT_ONCE)]
-        is_last = len(removals) < _REMOVED_AT_ONCE
-        self._offer(entry, *removals, *[DropNode(state.node)] * is_last)
-
-    def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:
-        service, instance_id, node, check_id = entry.key
-        self._offer(
-            entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
-        )
-
-    def _offer(self, entry: RosterEntry, *commands: Command) -> None:
-        if self._is_cut_off or self._node.is_cut_off:
-            return
-        try:
-            self._node.admit("register")
-        except WaypostError as error:
-            log.debug("%s: %s", entry.key, error)
-            return
-        entry.is_proposing = True
-        self._node.offer(encode_part([*commands]), _ProposalListener(entry, self._probe_in), 0)
-
-    def _state(self, entry: RosterEntry) -> CheckState | None:
-        service, instance_id, node, check_id = entry.key
-        return self._node.catalog.checks.find((service, instance_id), node, check_id)
-
-
-class _ProposalListener:
-    """Waits for a check's status update to finish, and then allows the check's next update."""
-
-    __slots__ = ("_entry", "_probe_in")
-
-    def __init__(self, entry: RosterEntry, probe_in: Callable[[RosterEntry, float], None]) -> None:
-        self._entry = entry
-        self._probe_in = probe_in
-
-    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._entry.is_proposing = False
-        self._entry.streak = 0
-        if self._entry.follows and self._entry.is_late:
-            self._probe_in(self._entry, 0)
-
-    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self._entry.is_proposing = False
-        log.debug("The update for check %s was not committed: %s", self._entry.key, error)
+        return entry is not None and entry.is_mine and self._ttls.renew(entry)

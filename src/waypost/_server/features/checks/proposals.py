@@ -1,0 +1,92 @@
+"""Write the results of health checks to the log, one write per check at a time."""
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from waypost._protocol.commands import (
+    Command,
+    Outcome,
+    ReportCheck,
+    encode_part,
+)
+from waypost._protocol.health_checks import (
+    CheckState,
+)
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.roster import RosterEntry
+from waypost._server.registry.node import Node
+from waypost.errors import WaypostError
+
+log = logging.getLogger("waypost.health_checks")
+
+RETRY_S: Final = 1.0
+"""The delay before retrying a write that expires a TTL check or deregisters an instance.
+
+The delay gives the first attempt time to commit.
+"""
+
+
+class Proposals:
+    """Proposes the commands that follow from the checks on this node."""
+
+    def __init__(
+        self,
+        node: Node,
+        is_held: Callable[[], bool],
+        probe_in: Callable[[RosterEntry, float], None],
+    ) -> None:
+        """Create the object.
+
+        Args:
+            node: The node whose log receives the commands.
+            is_held: Returns True until the runner has discarded the results from an outage.
+            probe_in: Schedules a check's next probe after a delay in seconds.
+        """
+        self._node = node
+        self._is_held = is_held
+        self._probe_in = probe_in
+
+    def report(self, entry: RosterEntry, result: ProbeResult) -> None:
+        """Propose a new status and output for a check."""
+        service, instance_id, node, check_id = entry.key
+        self.offer(
+            entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
+        )
+
+    def offer(self, entry: RosterEntry, *commands: Command) -> None:
+        """Propose commands for a check, unless the node is overloaded or has no quorum."""
+        if self._is_held() or self._node.is_cut_off:
+            return
+        try:
+            self._node.admit("register")
+        except WaypostError as error:
+            log.debug("%s: %s", entry.key, error)
+            return
+        entry.is_proposing = True
+        self._node.offer(encode_part([*commands]), _ProposalListener(entry, self._probe_in), 0)
+
+    def state_of(self, entry: RosterEntry) -> CheckState | None:
+        """Return the check's state in the catalog, which may be newer than ``entry.state``."""
+        service, instance_id, node, check_id = entry.key
+        return self._node.catalog.checks.find((service, instance_id), node, check_id)
+
+
+class _ProposalListener:
+    """Waits for a check's status update to finish, and then allows the check's next update."""
+
+    __slots__ = ("_entry", "_probe_in")
+
+    def __init__(self, entry: RosterEntry, probe_in: Callable[[RosterEntry, float], None]) -> None:
+        self._entry = entry
+        self._probe_in = probe_in
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        self._entry.streak = 0
+        if self._entry.follows and self._entry.is_late:
+            self._probe_in(self._entry, 0)
+
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        log.debug("The update for check %s was not committed: %s", self._entry.key, error)
