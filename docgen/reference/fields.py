@@ -21,8 +21,6 @@ _NAMES = {
     types.NoneType: "null",
     types.StrType: "string",
 }
-_RENAMED = {"trouble": "unready_reason"}
-"""The fields that ``status_json_view`` renames."""
 
 
 class Structs:
@@ -50,7 +48,7 @@ class Structs:
         for field in struct.fields:
             schema = getattr(field.type, "extra_json_schema", None) or {}
             text = _docstrings(cls).get(field.name) or schema.get("description", "")
-            name = _RENAMED.get(field.encode_name, field.encode_name)
+            name = field.encode_name
             default = _default(field) if has_defaults else ""
             yield code(name), self._type(field.type), default, prose(text.replace("None", "null"))
 

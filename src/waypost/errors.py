@@ -286,9 +286,9 @@ class ProtocolViolation(WaypostError):
 
 
 class CorruptData(WaypostError):
-    """Data files are damaged, or were written by a newer version of Waypost.
+    """Data files are damaged, or were written by an incompatible version of Waypost.
 
-    Use the newer version, replace the member, or restore a backup.
+    Use that version, replace the member, or restore a backup.
     """
 
     code = "corrupt-data"
@@ -329,6 +329,20 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
     )
 }
 """The error classes that can be sent to clients, keyed by error code."""
+
+
+def unsupported_format(subject: str, found: int, supported: int) -> CorruptData:
+    """Build the error for stored data in a format that this version cannot read."""
+    if found < supported:
+        return CorruptData(
+            f"{subject} was written by an earlier, unreleased build of Waypost (format {found} "
+            f"instead of {supported}), and cannot be converted. Use that build to read it, or "
+            "create a new registry elsewhere."
+        )
+    return CorruptData(
+        f"{subject} has format {found}, but this version of Waypost reads format {supported}. "
+        "Upgrade Waypost, or run the version that wrote it."
+    )
 
 
 def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:

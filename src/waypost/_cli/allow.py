@@ -32,7 +32,6 @@ from waypost._protocol.identities import (
     validate_token,
 )
 from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
-from waypost.errors import Rejected
 
 _MODES: Final = {
     "open": "open (any client can read and change everything)",
@@ -233,11 +232,6 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
         if known.identities:  # The identity already exists, so do not replace its tokens.
             request, token = msgspec.structs.replace(request, sha256=b""), ""
     state = await request_access(server, request)
-    if request.grants.viewer and not any(each.grants.viewer for each in state.identities):
-        raise Rejected(
-            f"The node is too old for --viewer, so {request.name} lacks that grant. Revoke the "
-            "identity, upgrade the cluster and try again."
-        )
     if token and is_new:
         _print_token(request.name, token, server, state)
         return exits.OK

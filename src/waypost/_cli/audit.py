@@ -14,7 +14,7 @@ from waypost._cli.terminal import visible_json
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
-from waypost._protocol.json_views import AUDIT_GAPS, audit_line_view
+from waypost._protocol.json_views import AUDIT_GAPS
 
 _ASIDE = ("what", "refused")
 
@@ -56,7 +56,7 @@ async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
     rows: list[tuple[str, ...]] = []
     async for chunk in read_audit(server, ago_ms, kind):
         for stored in chunk.splitlines():
-            text = audit_line_view(stored).decode()
+            text = stored.decode()
             line = json.loads(text)
             if by not in (None, line["by"]):
                 continue

@@ -621,11 +621,8 @@ def _judge_problems(status: NodeStatus) -> list[Finding]:
             check,
             "bad" if problem.is_failure else "poor",
             problem.message,
-            problem.kind and f"See Waypost{problem.kind} in docs/how-to/runbook.md.",
+            f"See Waypost{problem.kind} in docs/how-to/runbook.md.",
         )
-        for problem in status.all_problems()
+        for problem in status.problems
     ]
-    if status.problems is None:
-        text = "This node is too old to report its peer connections, snapshots and replication."
-        return [*findings, Finding(check, "poor", text, "Upgrade the node.")]
     return findings or [Finding(check, "good", "The node reports no problems.")]

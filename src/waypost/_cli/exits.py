@@ -8,7 +8,7 @@
     5    The command ran but found a problem, such as an unconfirmed drain, a rollback, a
          failed demo or doctor check, or a node that reports an error.
     64   The command line is invalid.
-    65   The data on disk is corrupt or was written by a newer version.
+    65   The data on disk is corrupt or has an unsupported format.
     70   A disk failure or an internal error stopped the node. It recovers on restart.
     71   The node cannot listen on its address.
     74   A file or directory cannot be read or written.

@@ -19,7 +19,6 @@ from waypost._protocol.diagnostics import (
     PastChanges,
     PastService,
     PastSplit,
-    decode_history,
 )
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
@@ -64,7 +63,7 @@ async def history(
     changes, before = list[PastChange | PastSplit](), 0
     while len(changes) < limit:
         request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
-        page = decode_history(await core_of(registry).inspect(request))
+        page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
         changes += newest_first(page)
         if not page.is_complete:
             warn("The history is incomplete because older changes are no longer retained.")

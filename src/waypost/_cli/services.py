@@ -9,7 +9,6 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, shown_server
 from waypost._cli.terminal import echo, visible
-from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
 OUTPUT_CHARS: Final = 160
@@ -119,14 +118,12 @@ async def status(registry: "waypost.Registry") -> int:
     or reports an error.
     """
     node = await registry.status()
-    problems = node.all_problems()
-    shown = msgspec.structs.asdict(node) | {"problems": problems}
+    problems, shown = node.problems, msgspec.structs.asdict(node)
     if not node.sites:
         del shown["site"], shown["sites"]
     if output.is_for_people():
         del (
             shown["unready_reason"],
-            shown["warnings"],
             shown["problems"],
             shown["wall_ms"],
             shown["has_users_certificate"],
@@ -146,7 +143,7 @@ async def status(registry: "waypost.Registry") -> int:
         for problem in problems:
             click.secho(visible(problem.message), fg=output.problem_color(problem), bold=True)
     else:
-        output.print_json(msgspec.Raw(status_json_view(msgspec.json.encode(shown))))
+        output.print_json(msgspec.Raw(msgspec.json.encode(shown)))
     return exits.NOT_AS_WANTED if any(each.is_failure for each in problems) else exits.OK
 
 

@@ -20,13 +20,12 @@ from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     Overview,
     PastChange,
+    PastChanges,
     PastSplit,
     ServiceTraffic,
     TrafficFigures,
     TrafficSummary,
-    decode_history,
 )
-from waypost._protocol.json_views import status_json_view
 from waypost._protocol.traffic import ERROR_RATE_HIGH
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -51,7 +50,7 @@ async def top(registry: "waypost.Registry", service: str) -> None:
     request = Inspect("traffic", service) if service else Inspect("overview", limit=100)
     first = await core.inspect(request)
     if not output.is_for_people():
-        output.print_json(msgspec.Raw(status_json_view(first)))
+        output.print_json(msgspec.Raw(first))
         return
     with Live(screen=True, auto_refresh=False) as live:
         while True:
@@ -66,7 +65,7 @@ async def top(registry: "waypost.Registry", service: str) -> None:
                     else:
                         now = await core.inspect(Inspect("overview", limit=rows))
                         past = await core.inspect(Inspect("history", limit=rows))
-                        changes = newest_first(decode_history(past))[:rows]
+                        changes = newest_first(msgspec.json.decode(past, type=PastChanges))[:rows]
                         screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:
                 screen = styled(f"The registry is not responding. {error}", "bold red")
@@ -119,7 +118,7 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
         state,
         *(
             styled(each.message, output.problem_color(each))
-            for each in status.all_problems()
+            for each in status.problems
             if each.message != status.unready_reason
         ),
         *([_table(("MEMBER", "ROLE", "LAG"), members)] if members else []),

@@ -32,7 +32,7 @@ from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
-from waypost.errors import Denied, Invalid, Unavailable, WaypostError
+from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.model import (
     Instance,
     ServiceName,
@@ -180,7 +180,7 @@ class ClientCore:
         """Return the expired instances of a service that consumers may call as a last resort."""
         try:
             body = await self.requests.send(wire.EXPIRED, lambda: name)
-        except (Invalid, Denied):  # An older node does not know the request.
+        except Denied:
             return []
         return [record.instance for record in wire.decode_resolved(body).records]
 

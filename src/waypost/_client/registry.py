@@ -50,9 +50,8 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
-from waypost._protocol.versions import V3
 from waypost._protocol.wire import ServiceSummary
-from waypost.errors import Rejected, Unavailable, UnknownInstance, WaypostError
+from waypost.errors import Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
     TTL_MS_DEFAULT,
@@ -359,7 +358,6 @@ class Registry:
             UnknownService: The service has no instances.
             UnknownInstance: The service has no instance with this id.
             Denied: The token may not change this instance.
-            Rejected: The cluster version is older than 3.
             Unavailable: The registry did not respond in time.
         """
         validate_types(weight=weight, enabled=enabled, why=why)
@@ -383,7 +381,6 @@ class Registry:
             UnknownService: The service has no instances, and there is no such override.
             UnknownInstance: Neither an instance nor an override has this id.
             Denied: The token may not change this instance.
-            Rejected: The cluster version is older than 3.
             Unavailable: The registry did not respond in time.
         """
         validate_instance_id(id)
@@ -428,13 +425,12 @@ class Registry:
         Raises:
             Invalid: An argument is invalid.
             Denied: The token may not operate this service.
-            Rejected: A rollout controls the split, or the cluster version is older than 3.
+            Rejected: A rollout controls the split.
             Unavailable: The registry did not respond in time.
         """
         validate_types(shares=shares, allows_pinning=allows_pinning)
         rule = validate_rule(RoutingRule(dict(shares), allows_pinning))
         command = SetRouting(validate_service(service), rule)
-        await self._require_splits()
         await self._write(command)
 
     @on_client_loop
@@ -447,11 +443,10 @@ class Registry:
         Raises:
             Invalid: The service name is malformed.
             Denied: The token may not operate this service.
-            Rejected: A rollout controls the split, or the cluster version is older than 3.
+            Rejected: A rollout controls the split.
             Unavailable: The registry did not respond in time.
         """
         command = SetRouting(validate_service(service), None)
-        await self._require_splits()
         await self._write(command)
 
     @on_client_loop
@@ -467,21 +462,11 @@ class Registry:
         Raises:
             Invalid: The service name is malformed.
             Denied: The token may not resolve this service.
-            Rejected: The cluster version is older than 3.
             Unavailable: The registry did not respond in time.
         """
         service = service and validate_service(service)
-        await self._require_splits()
         request = wire.Inspect("splits", service, min_revision=self._channel.seen)
         return msgspec.json.decode(await self._core.inspect(request), type=SplitList)
-
-    async def _require_splits(self) -> None:
-        """Raise ``Rejected`` instead of sending a request that an older node cannot decode."""
-        if (await self.status()).cluster_version < V3:
-            raise Rejected(
-                f"Splits need cluster version {V3}. Upgrade all nodes, then run 'waypost cluster "
-                "upgrade'."
-            )
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.
@@ -522,7 +507,7 @@ class Registry:
                         wire.decode_number(await connection.request(wire.LOAD, wire.encode(load)))
                         / 1000
                     )
-                except WaypostError as error:  # Older nodes do not support load reports.
+                except WaypostError as error:
                     log.debug("Could not report the load of %s. %s", load.id, error)
                     pause_s = IDLE_REPORT_S
             else:  # Slow down gradually, so that a short lull does not delay the next report.

@@ -31,8 +31,8 @@ from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, So
 
 log = logging.getLogger("waypost.client")
 
-FORMAT: Final = 1
-"""The version of the file format. Files with another version are ignored."""
+FORMAT: Final = 2
+"""The version of the file format. It is part of the file name, so other formats are never read."""
 WRITE_AFTER_S: Final = 1.0
 """How long to wait after a change before writing the cache to disk.
 
@@ -85,7 +85,6 @@ _CHECKSUM_BYTES: Final = 4
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The last known instances of a service."""
 
-    format: int
     registry: str
     service: ServiceName
     cluster: str
@@ -94,13 +93,11 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     records: list[Record]
     revision: Revision = 0
     """The revision of the records, or 0 if it is unknown."""
-    old_checksum: bytes = b""
-    """The checksum of a file that ends here. Older versions accept an empty value."""
     rule: RoutingRule | None = None
     is_rule_known: bool = False
     """False if the records come from a resolve request, whose response lacks the rule."""
     checksum: bytes = b""
-    """The CRC-32 of the rest of the file, or empty if an older version wrote the file."""
+    """The CRC-32 of the rest of the file."""
 
 
 def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedService) -> bool:
@@ -199,7 +196,7 @@ class ServiceCache:
     ) -> CachedService:
         """Build a cache entry for this registry."""
         as_of_ms = max(0, as_of_ms)
-        return CachedService(FORMAT, self._registry, service, cluster, as_of_ms, records, revision)
+        return CachedService(self._registry, service, cluster, as_of_ms, records, revision)
 
     def remember(self, entry: CachedService) -> None:
         """Store an entry in memory and schedule writing it, unless a newer entry is in memory."""
@@ -298,7 +295,8 @@ class ServiceCache:
 
     def _path(self, service: ServiceName) -> Path:
         assert self._directory is not None
-        name = blake2b(f"{self._registry}\n{service}".encode(), digest_size=16).hexdigest()
+        key = f"{FORMAT}\n{self._registry}\n{service}"
+        name = blake2b(key.encode(), digest_size=16).hexdigest()
         return self._directory / f"{name}.msgpack"
 
     def _read(self, service: ServiceName) -> CachedService | None:
@@ -313,10 +311,10 @@ class ServiceCache:
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             self._complain(f"Ignoring the unreadable cache file {path}: {error}")
             return None
-        if (known.checksum or known.old_checksum) not in (b"", _checksum(content)):
+        if known.checksum != _checksum(content):
             self._complain(f"Ignoring the damaged cache file {path}.")
             return None
-        if (known.format, known.registry, known.service) != (FORMAT, self._registry, service):
+        if (known.registry, known.service) != (self._registry, service):
             return None
         return known
 

@@ -12,7 +12,7 @@ time in milliseconds.
 """
 
 from collections.abc import Sequence
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -20,7 +20,7 @@ from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeN
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
-from waypost._protocol.versions import NEWEST, V3
+from waypost._protocol.versions import NEWEST
 from waypost.model import Attachment, Health, Instance, InstanceId, Revision, ServiceName, SessionId
 
 
@@ -593,7 +593,11 @@ class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=Fals
     applying later entries by outdated rules.
     """
 
-    version: Annotated[int, msgspec.Meta(le=NEWEST)]
+    version: int
+
+    def __post_init__(self) -> None:
+        if self.version > NEWEST:
+            raise ValueError(f"This build does not support cluster version {self.version}")
 
 
 class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
@@ -654,18 +658,8 @@ Command = (
     | RaiseVersion
     | ActFor
 )
-SINCE_VERSION: Final[dict[type, int]] = {
-    PutTrustRule: V3,
-    DropTrustRule: V3,
-    LogIn: V3,
-    EndLogin: V3,
-    LogOut: V3,
-    ReportSilence: V3,
-    Override: V3,
-    SetRouting: V3,
-}
-"""The cluster version that each command requires. Commands that are not listed are always allowed.
-"""
+SINCE_VERSION: Final[dict[type[Command], int]] = {}
+"""The cluster version that introduced each command. The commands of version 1 are not listed."""
 ClientCommand = (
     Register | Deregister | SetHealth | RegisterChecked | Override | SetRouting | CheckCommand
 )
@@ -716,10 +710,10 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The sequence is empty if no write in the batch has a client id.
     """
     wall_ms: int = 0
-    """The leader's wall-clock time in Unix milliseconds, or 0 in entries from older versions.
+    """The leader's wall-clock time in Unix milliseconds, or 0 if it is unknown.
 
     Timestamps that are shown to users come from this field. ``stamp_ms`` is unsuitable for display,
-    because the cluster's logical clock pauses while there is no leader.
+    because cluster time ignores corrections of the wall clock.
     """
     protocols: Sequence[str] = ()
     """The protocol over which each write in ``parts`` arrived.
@@ -759,13 +753,6 @@ def encode_part(commands: list[Command]) -> bytes:
 def decode_part(part: bytes) -> list[Command]:
     """Decode the commands of one write."""
     return _part_decoder.decode(part)
-
-
-def version_needed(command: object) -> int:
-    """Return the lowest cluster version that can apply a command."""
-    if type(command) is PutIdentity and (command.grants.agent or command.grants.viewer):
-        return V3
-    return SINCE_VERSION.get(type(command), 0)
 
 
 def cost_of(command: Command) -> int:

@@ -3,7 +3,6 @@
 from typing import Final
 
 import msgspec
-from msgspec.structs import astuple
 
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.routing import Split
@@ -71,32 +70,6 @@ class PastChanges(msgspec.Struct, frozen=True):
     """False if part of the requested time range has already been dropped from the history."""
     splits: list[PastSplit] = []
     """The changes to splits in the same range of revisions as ``changes``."""
-
-
-class _WireChange(PastChange, frozen=True):
-    protocol: str = msgspec.field(name="door")
-    """The protocol of the change. Version 1 of the wire format uses a legacy name for this field.
-    """
-
-
-class _WireChanges(msgspec.Struct, frozen=True):
-    changes: list[_WireChange]
-    before: Revision = 0
-    is_complete: bool = True
-    splits: list[PastSplit] = []
-
-
-def encode_history(page: PastChanges) -> bytes:
-    """Encode a page of the history for the native protocol."""
-    changes = [_WireChange(*astuple(change)) for change in page.changes]
-    return msgspec.json.encode(_WireChanges(changes, page.before, page.is_complete, page.splits))
-
-
-def decode_history(data: bytes) -> PastChanges:
-    """Decode a page of the history that was received over the native protocol."""
-    page = msgspec.json.decode(data, type=_WireChanges)
-    changes = [PastChange(*astuple(change)) for change in page.changes]
-    return PastChanges(changes, page.before, page.is_complete, page.splits)
 
 
 class PastService(msgspec.Struct, frozen=True):
@@ -246,7 +219,7 @@ class MemberHealth(msgspec.Struct, frozen=True):
     round: int = 0
     lag: int | None = None
     """The number of committed entries that the node has not stored yet, or None if unknown."""
-    unready_reason: str = msgspec.field(default="", name="trouble")
+    unready_reason: str = ""
 
 
 class Overview(msgspec.Struct, frozen=True):

@@ -80,24 +80,5 @@ def instance_view(record: Record) -> InstanceView:
     )
 
 
-def audit_line_view(line: bytes) -> bytes:
-    """Replace the legacy names in a line of the audit log with the names shown to users.
-
-    Audit files and the native protocol still use the legacy names, so that nodes of different
-    versions write identical lines.
-    """
-    line = line.replace(b'"what":"add-proof"', b'"what":"add-credential"', 1)
-    line = line.replace(b'"what":"end-proofs"', b'"what":"expire-credentials"', 1)
-    return line.replace(b',"door":', b',"protocol":', 1)
-
-
-def status_json_view(encoded: bytes) -> bytes:
-    """Rename the key ``trouble`` to ``unready_reason`` in JSON that contains a node status.
-
-    The native protocol still uses the old key, for compatibility with older clients and nodes.
-    """
-    return encoded.replace(b'"trouble":', b'"unready_reason":')
-
-
 AUDIT_GAPS: Final = "discard-lines"
 """The event that ends the oldest part of an audit log, from which some lines were discarded."""

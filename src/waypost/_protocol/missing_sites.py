@@ -9,7 +9,7 @@ from waypost.model import Record, is_resolvable
 class MissingSites(TooStale):
     """The node knows no usable instance, but its copy of a remote site is missing or too old.
 
-    The error has the code of ``TooStale``, so older clients retry it and keep their caches.
+    The error has the code of ``TooStale``, so clients retry it and keep their caches.
     """
 
     def __init__(self, message: str, field: str = "") -> None:

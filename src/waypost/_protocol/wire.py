@@ -560,7 +560,7 @@ class SiteStatus(msgspec.Struct, frozen=True, gc=False):
     """The number of services in the local copy."""
     instances: int
     """The number of instances in the local copy."""
-    unready_reason: str = msgspec.field(name="trouble")
+    unready_reason: str
     """The reason why the connection is down, or "" if it is up."""
 
 
@@ -601,6 +601,10 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The number of open watches."""
     members: list[str]
     """The names of the cluster's members."""
+    cluster_version: int
+    """The cluster version."""
+    problems: list[NodeProblem]
+    """The node's current problems, the most severe first."""
     data_dir: str = ""
     """The data directory, or "" if the node has none."""
     released: bool = True
@@ -609,10 +613,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     age_ms: int = 0
     """An upper bound on how far this node's state lags behind the leader's state, in milliseconds.
     """
-    unready_reason: str = msgspec.field(default="", name="trouble")
+    unready_reason: str = ""
     """A sentence that explains why the node rejects writes, or "" if it accepts them."""
-    warnings: list[str] = []
-    """The messages of the ``problems`` that are not critical. Older clients only read this list."""
     mode: AuthMode = "open"
     """The registry's authentication mode."""
     wall_ms: int = 0
@@ -629,22 +631,10 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The name of the local site, or "" if the node does not watch any remote sites."""
     sites: list[SiteStatus] = []
     """The state of the link to each remote site."""
-    problems: list[NodeProblem] | None = None
-    """The node's current problems, the most severe first, or None for an older node."""
-    cluster_version: int = 0
-    """The cluster version, or 0 if the node is too old to report it."""
     builds: dict[str, Build] = {}
     """The build of this node and of each node that it is in contact with, by name."""
     eviction_paused: int = 0
     """The number of instances that stay registered because many providers fell silent together."""
-
-    def all_problems(self) -> list[NodeProblem]:
-        """Return ``problems``, or the equivalent of an older node's status fields."""
-        if self.problems is not None:
-            return self.problems
-        reason = self.unready_reason or f"Node {self.node} does not accept writes."
-        critical = [] if self.writable else [NodeProblem("", "critical", reason)]
-        return critical + [NodeProblem("", "warning", text) for text in self.warnings]
 
 
 ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch", "upgrade"]
@@ -825,20 +815,6 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
     """Encode the array header and the first three fields of a ``Resolved`` message."""
     return b"\x95" + encode(revision) + encode(age_ms) + encode(source)
-
-
-def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
-    """Return a struct's fields as a tuple, omitting optional trailing fields that are empty.
-
-    These fields were added in later versions, and older clients may reject a message with extra
-    fields.
-    """
-    fields = msgspec.structs.astuple(value)
-    # A ``Welcome`` originally ended with ``leader``, and a ``Change`` has one optional field.
-    count_min = 8 if isinstance(value, Welcome) else len(fields) - 1
-    while len(fields) > count_min and not fields[-1]:
-        fields = fields[:-1]
-    return fields
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -12,7 +12,6 @@ from waypost._protocol.identities import Grants, grants_text
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.features.access import identities
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
@@ -239,9 +238,7 @@ def test_wrapped_program_is_registered_once_the_grant_is_added(
         assert wrapper.line()["event"] == "registered"
 
 
-def test_viewer_reads_the_audit_log_and_an_old_node_cannot_drop_the_grant(
-    world: World, admin: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_viewer_reads_the_audit_log(world: World, admin: str) -> None:
     viewer = world.run("allow", "vic", "--viewer", server=admin).out.strip()
     assert world.run("secure", "--enforce", server=admin).code == 0
 
@@ -249,6 +246,3 @@ def test_viewer_reads_the_audit_log_and_an_old_node_cannot_drop_the_grant(
     assert world.run("revoke", "ann", server=viewer).code == 4
     # The request passes the permission check, but this node has no files to read.
     assert "has no audit log" in world.run("audit", server=viewer).err
-
-    monkeypatch.setattr(identities, "validate_grants", lambda _: Grants())
-    assert "too old for --viewer" in world.run("allow", "val", "--viewer", server=admin).err

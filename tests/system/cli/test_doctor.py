@@ -32,6 +32,7 @@ def status(name: str, **other: object) -> NodeStatus:
         "connections": 0,
         "watchers": 0,
         "members": ["a", "b"],
+        "cluster_version": 1,
         "problems": [],
         **other,
     }
@@ -82,13 +83,6 @@ def test_a_cluster_that_nobody_leads_needs_mending() -> None:
     found = judge_together([seen("a", leader=""), seen("b", leader="")])
 
     assert states(found, "leader") == ["bad"]
-
-
-def test_node_that_is_too_old_to_report_problems_is_not_rated_good() -> None:
-    found = judge_together([seen("a", problems=None), seen("b", problems=None, writable=False)])
-
-    assert states(found, "health of a") == ["poor"]
-    assert states(found, "health of b") == ["bad", "poor"]
 
 
 def test_registry_on_etcd_needs_no_leader() -> None:

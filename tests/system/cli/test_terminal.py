@@ -23,6 +23,7 @@ from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
+from waypost._protocol.problems import NodeProblem
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
 from waypost.model import Instance, Record
@@ -132,7 +133,7 @@ def nasty_node() -> Iterator[str]:
     )
     status = wire.NodeStatus(
         NASTY, NASTY, NASTY, NASTY, NASTY, NASTY, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [NASTY],
-        unready_reason=NASTY,
+        1, [NodeProblem(NASTY, "critical", NASTY)], unready_reason=NASTY,
     )  # fmt: skip
     member = wire.MemberView(NASTY, 1, NASTY, "leader", True, 1, 0)
     cluster = wire.ClusterState(NASTY, NASTY, NASTY, 1, True, NASTY, 1, 1, [member], NASTY)

@@ -233,7 +233,7 @@ async def test_leases_that_fall_silent_together_on_different_nodes_stay_usable(
 
     await asyncio.gather(*map(register, range(3)))
     await until(lambda: is_paused_for(3))
-    assert "Eviction is paused" in " ".join(cluster.status(cluster.names[0]).warnings)
+    assert "Eviction is paused" in str(cluster.status(cluster.names[0]).problems)
     async with cluster.client() as consumer, cluster.http(cluster.names[0]) as http:
         assert len((await consumer.resolve(service)).records) == 3
         for number in range(3):

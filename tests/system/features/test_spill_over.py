@@ -95,7 +95,7 @@ async def test_cut_link_keeps_the_copy_and_reports_its_age(network: SiteNetwork)
     result = await client.resolve("orders.b")
     assert ids(result.records) == ids(view.records) == ["far"]
     assert result.age > 2 > (await client.resolve("orders")).age
-    assert "site b is down" in (await client.status()).warnings[0]
+    assert "site b is down" in (await client.status()).problems[0].message
     assert 'waypost_site_up{site="b"} 0' in (await a.request("/metrics")).text
     for path in ("orders?dc=b", "orders.b"):
         assert (
@@ -144,7 +144,7 @@ async def test_second_address_of_a_site_adds_no_duplicates(network: SiteNetwork)
     back.switch(a.native_address)
 
     await wait_until(
-        lambda: str(a.registry.status().warnings).count("Correct the --site option") == 2,
+        lambda: str(a.registry.status().problems).count("Correct the --site option") == 2,
         "both mistakes are reported",
     )
     assert ids((await (await network.client(a)).resolve("orders")).records) == ["far"]

@@ -17,7 +17,8 @@ from typing import Any
 
 import httpx2
 
-from tests.support.paths import ROOT
+from tests.support.next_release import build_next_release
+from tests.support.paths import SAMPLES
 from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
@@ -25,7 +26,6 @@ from tests.system.etcd.servers import ETCDCTL, EtcdServer
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
-OLD_DIRECTORY = ROOT / "tests/unit/consensus/storage/samples/alone"
 Scenario = Callable[["Lab"], Iterator[NodeProcess]]
 FAILURES: dict[str, tuple[str, Scenario]] = {}
 """The expected severity and the scenario for each kind of problem."""
@@ -373,8 +373,11 @@ def stop_sync_target(lab: Lab) -> Iterator[NodeProcess]:
 
 
 @causes("UpgradeUnfinished", "warning")
-def open_old_directory(lab: Lab) -> Iterator[NodeProcess]:
-    shutil.copytree(OLD_DIRECTORY, lab.folder / "old")
-    node = lab.single("--check-allow", "127.0.0.0/8", name="old")
+def install_next_release(lab: Lab) -> Iterator[NodeProcess]:
+    shutil.copytree(SAMPLES / "alone", lab.folder / "old")
+    node = lab.create("old", "--check-allow", "127.0.0.0/8")
+    node.environment |= build_next_release(lab.folder / "next_release")
+    lab.nodes.append(node)
+    restart(node)
     yield node
     lab.run(node, "cluster", "upgrade")

@@ -25,6 +25,7 @@ from waypost._protocol.commands import RotateSecret
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.identities import sha256_of
+from waypost._protocol.versions import NEWEST, Build
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.peer_calls import STAGE
 from waypost._server.cluster.restore import restore
@@ -57,7 +58,9 @@ async def invite(world: World, name: str = "") -> dict[str, object]:
 def hello(world: World) -> bytes:
     cluster = world.up["a"].node.cluster
     nid = 1 + secrets.randbits(31)
-    return peer_frames.encode(PeerHello(PEER_VERSION, cluster, int(cluster, 16), nid, "x", 1, ""))
+    return peer_frames.encode(
+        PeerHello(PEER_VERSION, cluster, int(cluster, 16), nid, "x", 1, "", Build("test", NEWEST))
+    )
 
 
 async def is_welcome(world: World, keys: NodeKeys | None = None) -> bool:
@@ -179,7 +182,7 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
             await world.start("d", **unspent)
         assert (
             "used by orders at 127.0.0.1"
-            in (await read_status(old_connection_string))[0].warnings[0]
+            in (await read_status(old_connection_string))[0].problems[0].message
         )
 
         await administer(a, "finish-rotation")

@@ -1,14 +1,12 @@
 """A view gets its routing rule from the node, and keeps it across reconnects and in the cache."""
 
-import asyncio
 from pathlib import Path
 
 import msgspec
 
 from tests.unit.client.records import record
 from tests.unit.client.scripted import client_and_node, connect_here, scripted
-from waypost._client import service_cache
-from waypost._client.service_cache import CachedService, ServiceCache
+from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire
 from waypost._protocol.routing import RoutingRule
 
@@ -69,15 +67,3 @@ async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
     recalled = ServiceCache(tmp_path, "r:1").recall("orders")
     assert recalled is not None
     assert (recalled[0].revision, recalled[0].rule) == (5, RULE)
-
-
-async def test_checksum_of_a_file_without_rule_fields_is_verified(tmp_path: Path) -> None:
-    cache = ServiceCache(tmp_path, "r:1")
-    entry = CachedService(1, "r:1", "orders", "c1", 1_000, [], 4, bytes(4))
-    content = wire.encode(msgspec.structs.astuple(entry)[:8])
-    write = cache._path("orders").write_bytes
-
-    await asyncio.to_thread(write, content[:-4] + service_cache._checksum(content))
-    assert cache.recall("orders") is not None
-    await asyncio.to_thread(write, content)
-    assert cache.recall("orders") is None

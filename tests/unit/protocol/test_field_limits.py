@@ -1,6 +1,7 @@
 """Oversize every field of every command and request, using the definitions of the structs."""
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, get_args
 
 import msgspec
@@ -12,22 +13,20 @@ from tests.support.native_harness import native_harness
 from tests.unit.server.api.mounted import mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import (
-    Attach,
     Command,
     Deregister,
-    Detach,
     DropCheck,
+    RaiseVersion,
     Register,
-    RegisterChecked,
-    encode_part,
 )
 from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check
 from waypost.errors import Invalid
 from waypost.model import Instance, Query
 from waypost.model._limits import MESSAGE_CHARS_MAX, REQUEST_BYTES_MAX, TAGS_MAX
 
 LONG = "x" * (REQUEST_BYTES_MAX + 1)
+COMMANDS = [each for each in get_args(Command) if each is not RaiseVersion]
+"""``RaiseVersion`` cannot be constructed with a version that is too high."""
 REQUESTS = (wire.Watch, wire.Verify, wire.Inspect, wire.ClusterRequest, wire.AccessRequest, Query)
 
 
@@ -81,7 +80,7 @@ def oversized(kind: inspect.Type) -> Iterator[Any]:
             assert isinstance(kind, inspect.BoolType | inspect.LiteralType | inspect.NoneType), kind
 
 
-@pytest.mark.parametrize("struct", [*get_args(Command), *REQUESTS])
+@pytest.mark.parametrize("struct", [*COMMANDS, *REQUESTS])
 def test_every_field_has_a_limit(struct: type[msgspec.Struct]) -> None:
     kind = inspect.type_info(struct)
     holder = msgspec.defstruct("Holder", ["request"])
@@ -96,7 +95,7 @@ def test_every_field_has_a_limit(struct: type[msgspec.Struct]) -> None:
 
 async def test_oversized_commands_are_not_proposed() -> None:
     async with mounted() as server:
-        for command in oversized(inspect.type_info(Command)):
+        for command in chain.from_iterable(map(oversized, inspect.multi_type_info(COMMANDS))):
             with pytest.raises(Invalid):
                 await server.registry.write([command])
 
@@ -115,29 +114,6 @@ async def test_native_api_rejects_oversized_writes_and_queries() -> None:
         ]
         for kind, body, field in requests:
             assert (await peer.fault(peer.request(kind, body))).field == field
-
-
-async def test_oversized_data_from_an_older_release_can_be_removed() -> None:
-    async with mounted() as server:
-        node, name = server.server.node, "x" * 10_000
-        register = Register(Instance(name, "a", "127.0.0.1", 1), name)
-        stored: list[Command] = [
-            Attach(name, node.name, 60_000, 60_000),
-            RegisterChecked(register, (Check(name, kind="manual"),)),
-        ]
-        request_id, done = node.awaited.expect()
-        node.offer(encode_part(stored), node.awaited, request_id)
-        await done
-
-        removal: list[Command] = [
-            DropCheck(name, "a", "", name),
-            Deregister(name, "a"),
-            Detach(name),
-        ]
-        assert (await server.registry.write(removal)).outcomes == [0, 0, 0]
-        for command in removal:
-            with pytest.raises(Invalid):
-                await server.registry.write([command])
 
 
 def test_long_error_keeps_its_problem_and_its_fix() -> None:

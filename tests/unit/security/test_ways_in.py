@@ -61,7 +61,7 @@ async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
     )
 
     assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
-    assert "sent in plaintext by 10.0.0.7" in node.registry.status().warnings[0]
+    assert "sent in plaintext by 10.0.0.7" in node.registry.status().problems[0].message
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
@@ -78,7 +78,7 @@ async def test_a_script_is_taken_by_the_socket_alone(node: Server, server: Mount
         assert (await client.put(path, json=check)).is_success
 
     assert ("socket", f"uid {os.geteuid()}") in [
-        (e["door"], e["address"]) for e in await trail(node)
+        (e["protocol"], e["address"]) for e in await trail(node)
     ]
 
 
@@ -181,7 +181,7 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
 
     async with connected(node) as peer:
         assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
-    assert "'ci' expires in 48 h" in node.registry.status().warnings[0]
+    assert "'ci' expires in 48 h" in node.registry.status().problems[0].message
     assert "'ci'" not in (await server.request("/api/v1/status", headers=pay)).text
     assert "waypost_tokens_ending 1" in (await server.request("/metrics", headers=pay)).text
 

@@ -13,8 +13,10 @@ import msgspec
 from waypost._consensus.core.contract import HardState, SnapshotMeta
 from waypost._consensus.core.entry import Ballot, Index
 from waypost._consensus.storage.records import SECTOR
+from waypost.errors import unsupported_format
 
-VERSION = 2
+VERSION = 3
+"""The version of the log format. Lower numbers belong to builds that were never released."""
 
 _HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQQ")
 _HEAD_MAGIC = b"WAYPOST\n"
@@ -45,8 +47,8 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     """The number of durable bytes in the previous segment."""
     durable_end: int
     """The number of bytes that had been synced when the temporary segment file was renamed."""
-    size: int = 0
-    """The preallocated size of the file, or 0 if an older version wrote the header."""
+    size: int
+    """The preallocated size of the file."""
 
 
 def encode_head(head: SegmentHead) -> bytes:
@@ -95,6 +97,13 @@ def head_version(data: bytes) -> int | None:
         ):
             return int.from_bytes(copy[8:12], "little")
     return None
+
+
+def require_format(name: str, data: bytes) -> None:
+    """Raise ``CorruptData`` if the segment ``name`` has an intact header of another format."""
+    version = head_version(data)
+    if version is not None and version != VERSION:
+        raise unsupported_format(f"The file {name}", version, VERSION)
 
 
 def decode_head(data: bytes) -> SegmentHead | None:

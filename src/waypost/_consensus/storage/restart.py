@@ -17,7 +17,7 @@ from waypost._consensus.core.contract import NO_BALLOT, Boot, HardState, Index, 
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk, discard
 from waypost._consensus.storage.files import File
-from waypost._consensus.storage.heads import VERSION, SegmentHead, decode_head, head_version
+from waypost._consensus.storage.heads import SegmentHead, decode_head, require_format
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
     BODY_START,
@@ -221,12 +221,7 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
         file = disk.open(name)
         data = disk.read(file, 0, BODY_START)
         disk.close(file)
-        version = head_version(data)
-        if version is not None and version != VERSION:
-            raise CorruptData(
-                f"The file {name} has format {version}, but this version of Waypost reads format "
-                f"{VERSION}. Upgrade Waypost, or run the version that wrote the file."
-            )
+        require_format(name, data)
         head = decode_head(data)
         if head is None:
             continue

@@ -2,8 +2,8 @@
 
 A description is a JSON document, either a ``server.json`` or an agent card. It is split into chunks
 that fit in a metadata value and stored under the keys ``mcp-0``, ``mcp-1`` and so on, so that every
-API and every older node can carry it. An MCP server without a description declares only its path,
-with the metadata pair ``mcp=/path``. This module performs no I/O.
+API can carry it. An MCP server without a description declares only its path, with the
+metadata pair ``mcp=/path``. This module performs no I/O.
 
 Listings combine the paths in the description with the instance's address. A provider behind a proxy
 or load balancer replaces that address with the metadata key ``public_base_url``.

@@ -1,7 +1,6 @@
 """Compress the largest fields of a description that does not fit in an instance's metadata.
 
-The result is still a valid description, with the compressed fields in one additional field. An
-older node can therefore list the entry without those fields.
+The result is still a valid description, with the compressed fields in one additional field.
 """
 
 import base64

@@ -58,7 +58,6 @@ from waypost._protocol.commands import (
     Sweep,
     Transact,
 )
-from waypost._protocol.versions import V3
 from waypost._server.catalog import (
     checks,
     draft,
@@ -84,19 +83,18 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     assert index > catalog.revision, (index, catalog.revision)
     catalog.revision = index
     if batch.stamp_ms > catalog.now_ms:
-        if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS and catalog.version >= V3:
+        if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
     if catalog.overrides.gone:
         overrides.expire(catalog)
-    if batch.wall_ms and catalog.version >= V3:
+    if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
-    catalog.origins.is_fair = catalog.version >= V3
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if entry.changes:
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
@@ -137,9 +135,6 @@ def _run_for(
 
 
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
-    if catalog.version < V3 <= command.version:
-        instance_commands.repair_serial(catalog)
-        catalog.origins.drop_oversized()
     catalog.version = max(catalog.version, command.version)
     return catalog.version
 

@@ -11,9 +11,9 @@ bounded. A write that is older than its client's window may or may not have been
 refused. A window expires when its client has stopped writing, and a client without a window is
 treated as new.
 
-From cluster version 3, a window holds only numbers. Refusals are saved with the outcomes of
-multi-command writes, whose total size is bounded in bytes. When a table is full, an identity that
-dominates it loses its own entries, so it cannot evict those of other identities.
+A window holds only numbers. Refusals are saved with the outcomes of multi-command writes, whose
+total size is bounded in bytes. When a table is full, an identity that dominates it loses its own
+entries, so it cannot evict those of other identities.
 
 Invariants:
 
@@ -33,7 +33,6 @@ from waypost._protocol.commands import ActFor, Command, LogBatch, Origin, Outcom
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
-from waypost.model._limits import MESSAGE_CHARS_MAX
 
 CLIENTS_MAX: Final = 65_536
 """The maximum number of clients whose recent writes are tracked.
@@ -80,7 +79,7 @@ Finding the first item of a dict requires skipping all slots deleted before it, 
 entry at a time would be slow.
 """
 
-Window = deque[int | Refused | bytes | None]
+Window = deque[int | None]
 """A client's recent writes, flattened into triples of sequence number, revision and outcome.
 
 The outcome is None for a multi-command write or a refusal, whose outcomes are stored separately and
@@ -111,7 +110,6 @@ class Origins:
         "_bulk_size",
         "_clients_max",
         "_windows",
-        "is_fair",
         "is_read",
         "mark",
     )
@@ -125,8 +123,6 @@ class Origins:
         """
         self.mark: Revision = 0
         """The revision of the last expiry. Earlier writes expire next time."""
-        self.is_fair = False
-        """True if the rules of cluster version 3 apply."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
@@ -179,9 +175,7 @@ class Origins:
                 del windows[client]
                 windows[client] = window
                 results = run(part, protocol)
-                is_number = len(results) == 1 and type(results[0]) is int
-                saved = results[0] if is_number else self._save(client, seq, results)
-                window.extend((seq, index, saved))
+                window.extend((seq, index, self._save(client, seq, results)))
             outcomes.append(results)
         return outcomes, repeated
 
@@ -205,7 +199,7 @@ class Origins:
             self._drop_bulk(write)
         self.mark = index
 
-    def restore_window(self, client: str, fields: list[int | Refused | bytes | None]) -> None:
+    def restore_window(self, client: str, fields: list[int | None]) -> None:
         """Restore a client's recent writes from a snapshot."""
         self._windows[client] = deque(fields, _FULL)
 
@@ -222,14 +216,6 @@ class Origins:
         prefix = f"{identity}/"
         for write in [write for write in self._bulk if write[0].startswith(prefix)]:
             self._drop_bulk(write)
-
-    def drop_oversized(self) -> None:
-        """Remove the outcomes that earlier cluster versions saved beyond the current limits."""
-        for client, window in self._windows.items():
-            if Refused in map(type, window):
-                fields = (None if _is_oversized(field) else field for field in window)
-                self._windows[client] = deque(fields, _FULL)
-        self._trim_fairly()
 
     def _apply_slow_path(
         self,
@@ -262,28 +248,25 @@ class Origins:
         self._windows.pop(client, None)
         self._windows[client] = deque(fields, _FULL)
         if len(self._windows) > self._clients_max:
-            usage = Counter(map(_identity_of, self._windows) if self.is_fair else ())
+            usage = Counter(map(_identity_of, self._windows))
             for oldest in _oldest(self._windows, usage, _identity_of):
                 del self._windows[oldest]
         return index, results
 
-    def _save(self, client: str, seq: int, outcomes: list[Outcome]) -> Outcome | None:
+    def _save(self, client: str, seq: int, outcomes: list[Outcome]) -> int | None:
         """Return the outcome to store in the window, or save the outcomes separately.
 
         Long refusals are shortened in place, so that a retry receives the same response.
         """
-        if len(outcomes) == 1 and (type(outcomes[0]) is int or not self.is_fair):
-            return outcomes[0]
-        if self.is_fair and Refused in map(type, outcomes):
+        if len(outcomes) == 1 and type(outcome := outcomes[0]) is int:
+            return outcome
+        if Refused in map(type, outcomes):
             outcomes[:] = (
                 Refused(each.code, shortened(each.message)) if type(each) is Refused else each
                 for each in outcomes
             )
         self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
-        if self.is_fair:
-            self._trim_fairly()
-        while self._bulk_count > self._bulk_max:
-            self._evict_bulk(Counter())
+        self._trim()
         return None
 
     def _put_bulk(self, client: str, seq: int, count: int, packed: bytes) -> None:
@@ -304,13 +287,10 @@ class Origins:
         if not self._bulk_bytes[identity]:
             del self._bulk_bytes[identity]
 
-    def _trim_fairly(self) -> None:
+    def _trim(self) -> None:
         while self._bulk_count > self._bulk_max or self._bulk_size > BULK_BYTES_MAX:
-            self._evict_bulk(self._bulk_bytes)
-
-    def _evict_bulk(self, usage: Counter[str]) -> None:
-        for oldest in _oldest(self._bulk, usage, lambda write: _identity_of(write[0])):
-            self._drop_bulk(oldest)
+            for oldest in _oldest(self._bulk, self._bulk_bytes, lambda key: _identity_of(key[0])):
+                self._drop_bulk(oldest)
 
 
 def _column(window: Window, field: int) -> Iterator[int]:
@@ -320,10 +300,6 @@ def _column(window: Window, field: int) -> Iterator[int]:
 def _identity_of(client: str) -> str:
     """Return the identity that ``Principal`` has prefixed to a client id, or "" if none."""
     return client[: max(client.find("/"), 0)]
-
-
-def _is_oversized(field: object) -> bool:
-    return type(field) is Refused and len(field.message) > MESSAGE_CHARS_MAX
 
 
 def _oldest(

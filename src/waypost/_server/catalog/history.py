@@ -61,6 +61,16 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
     address: str = ""
     """The client's network address. It is recorded only for authenticated writes."""
 
+    @property
+    def is_node(self) -> bool:
+        """True if a node made the change by itself."""
+        return not self.protocol and not self.name
+
+    @property
+    def is_anonymous_client(self) -> bool:
+        """True if a client made the change without an identity."""
+        return bool(self.protocol) and not self.name
+
 
 class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
     """The instance changes made by one log entry."""

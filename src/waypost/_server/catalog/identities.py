@@ -44,7 +44,6 @@ from waypost._protocol.identities import (
     Identity,
 )
 from waypost._protocol.trust_rules import RULES_MAX, rule_name_of
-from waypost._protocol.versions import V3
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
@@ -138,8 +137,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     table.drop(name)
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
-    if catalog.version >= V3:
-        catalog.origins.drop_outcomes(name)
+    catalog.origins.drop_outcomes(name)
     _changed(catalog)
     before = catalog.services.instance_count
     things = catalog.owners.release_all(name)

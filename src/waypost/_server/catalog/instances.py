@@ -45,19 +45,11 @@ INCARNATION_MAX = 2**53 - 1
 
 All JSON parsers represent integers up to this value exactly (RFC 8259, section 6).
 """
-ASSIGNED_MAX = 2**54
-"""An upper bound on the incarnation of any registered instance.
-
-Cluster versions before 3 assigned numbers above ``INCARNATION_MAX`` after a client requested that
-value. Requests must be able to name these incarnations.
-"""
 REQUESTED_MAX = 2**52
 """The highest incarnation that a client may request, unless the instance already has it.
 
 The upper half of the range stays free, so that a client cannot exhaust the counter.
 """
-_REPAIRED_SERIAL = 2**48
-"""The value of a repaired counter. No registry reaches it by counting, so no number is reused."""
 WHY_DEREGISTERED = "deregistered"
 
 
@@ -172,16 +164,6 @@ def _accept_requested(catalog: Catalog, incarnation: int) -> None:
         catalog.next_serial()
     else:
         catalog.serial = incarnation
-
-
-def repair_serial(catalog: Catalog) -> None:
-    """Lower a counter that a requested incarnation has raised to the end of its range.
-
-    Instances keep their incarnations. Attachments and identity generations are only compared for
-    equality, so the order does not matter for them.
-    """
-    if catalog.serial > REQUESTED_MAX // 2:
-        catalog.serial = _REPAIRED_SERIAL
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:

@@ -19,7 +19,6 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.versions import V3
 from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
@@ -114,7 +113,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         for record in records[:granted]:
             _evict(catalog, service, record, reason)
         for record in records[granted:]:
-            _set_suspect(catalog, record, True, _own_reason(catalog, record) or reason, "")
+            _set_suspect(catalog, record, True, _own_reason(record) or reason, "")
         evicted += granted
     _close(catalog, session)
     return evicted
@@ -162,14 +161,12 @@ def _distrust(catalog: Catalog, session: Session, why: str) -> int:
 def _trust(catalog: Catalog, session: Session) -> None:
     for record in catalog.held(session):
         if record.suspect:
-            _set_suspect(catalog, record, False, _own_reason(catalog, record), session.id)
+            _set_suspect(catalog, record, False, _own_reason(record), session.id)
 
 
-def _own_reason(catalog: Catalog, record: Record) -> str:
+def _own_reason(record: Record) -> str:
     """Return an instance's reason, or "" if it only explains why the instance is suspect."""
-    # Before version 3, only a client can have set WHY_PAUSED, and older nodes keep that text.
-    is_paused = record.why == WHY_PAUSED and catalog.version >= V3
-    return "" if is_paused or record.why == WHY_CONNECTION_LOST else record.why
+    return "" if record.why in (WHY_PAUSED, WHY_CONNECTION_LOST) else record.why
 
 
 def _set_suspect(

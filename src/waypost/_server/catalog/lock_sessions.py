@@ -19,7 +19,6 @@ import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost._protocol.health_checks import NodeName
-from waypost._protocol.versions import V3
 from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
@@ -53,9 +52,7 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     table, revision = catalog.lock_sessions, catalog.revision
     lost = [each for each in depends_on(command) if _is_lost(catalog, command.node, each)]
     if lost:
-        return lost_check(
-            command.node, split_check(lost[0])[1] if catalog.version >= V3 else lost[0]
-        )
+        return lost_check(command.node, split_check(lost[0])[1])
     if not command.id or table.find(command.id) is not None:
         return Refused(
             Invalid.code, f"The lock session {command.id!r} is already open. Use a different id."
@@ -166,6 +163,6 @@ def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
 
     The check may belong to the node or to any instance on the node.
     """
-    service, check_id = split_check(reference) if catalog.version >= V3 else (None, reference)
+    service, check_id = split_check(reference)
     found = catalog.check_on(node, check_id, lambda name: service in (None, name))
     return found is None or found.status == "critical"

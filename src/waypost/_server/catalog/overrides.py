@@ -65,10 +65,7 @@ def override(catalog: Catalog, command: Override) -> Outcome:
             f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
         )
     provided = _provided(catalog, before)
-    # Before cluster version 3, maintenance was stored as a drain.
-    ends_old_maintenance = "enabled" in command.reset and is_maintenance(provided.why)
-    ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
-    if ends_old_maintenance or ends_drain:
+    if command.values.enabled and overridden(provided, values).health == "draining":
         provided = replace(provided, health="passing", why="")
     shown = overridden(provided, values)
     _store(catalog, key, values, provided)

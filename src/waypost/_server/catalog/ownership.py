@@ -5,8 +5,8 @@ never take over ownership, so they own only the resources that they create. A co
 increase usage is never refused, so an identity at its limit can still renew, update and delete its
 resources.
 
-From cluster version 3, nodes and the catalog operations of transactions also count. Their effect is
-only known afterward, so they are refused once the quota has been exceeded.
+Nodes and the catalog operations of transactions also count. Their effect is only known afterward,
+so they are refused once the quota has been exceeded.
 
 Invariant: between log entries, ``owned`` contains only existing resources, and ``totals`` contains
 their sums.
@@ -39,7 +39,6 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, covers
-from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES
 from waypost._server.catalog.tables.ownership import (
@@ -90,18 +89,15 @@ def run_as_owner(
             return run(catalog, command)
         for state in catalog.checks.own(thing):
             share.checks += 1
-            share.bytes += len(_encode(state.check))
+            share.bytes += _check_bytes(state.check)
         charges = {thing: share}
     else:
         charges = _charges(catalog, name, command)
-    if catalog.version >= V3:
-        for thing, share in charges.items():
-            share.bytes += _extra_bytes(thing, share)
     if acts_for.quota is None:
         charges = _without_takeovers(catalog, charges)
     elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
-    settings = _settings_of(command) if type(command) in _SETTERS and catalog.version >= V3 else ()
+    settings = _settings_of(command) if type(command) in _SETTERS else ()
     if settings and acts_for.quota and (refused := owners.overrun(name, acts_for.quota)):
         return refused
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
@@ -114,7 +110,7 @@ def run_as_owner(
                 owners.put(thing, share)
         for setting in settings:
             _charge_setting(catalog, acts_for, setting)
-        if catalog.version >= V3 and isinstance(command, DropCheck):
+        if isinstance(command, DropCheck):
             _recount(catalog, (NODE, command.node), "")
     return outcome
 
@@ -166,11 +162,10 @@ def _recount(catalog: Catalog, thing: Thing, owner: str) -> None:
     if thing[0] == NODE:
         checks = [state.check for state in catalog.checks.of_node(thing[1])]
         size = len(_encode((thing[1], catalog.nodes.entries.get(thing[1]), checks)))
-        share = Share(owner, 0, len(checks), _ROW_BYTES + size)
+        share = Share(owner, 0, len(checks), _ROW_BYTES + size + len(checks) * OUTPUT_BYTES_MAX)
     else:
         checks = [state.check for state in catalog.checks.own(thing)]
         share = _charge_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
-    share.bytes += _extra_bytes(thing, share)
     catalog.owners.put(thing, share)
 
 
@@ -189,7 +184,8 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
     """Return the quota usage of each resource that the command writes, assuming it succeeds."""
     match command:
         case Attach():
-            return {(SESSION, command.session): Share(name, bytes=_ROW_BYTES)}
+            size = _ROW_BYTES + len(command.session.encode())
+            return {(SESSION, command.session): Share(name, bytes=size)}
         case RegisterChecked(Register(instance)):
             return _charge_of_instance(name, instance, command.checks)
         case PutCheck() | DropCheck():
@@ -197,7 +193,9 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
         case PutKey() | Transact():
             puts = command.operations if isinstance(command, Transact) else [command]
             return {
-                (KEY, put.key): Share(name, bytes=_ROW_BYTES + len(put.key) + len(put.value))
+                (KEY, put.key): Share(
+                    name, bytes=_ROW_BYTES + len(put.key.encode()) + len(put.value)
+                )
                 for put in puts
                 if isinstance(put, PutKey)
             }
@@ -219,21 +217,15 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
             return {}
 
 
-def _extra_bytes(thing: Thing, share: Share) -> int:
-    """Return the bytes that a resource uses but that cluster versions before 3 did not count.
-
-    Each check reserves room for its longest output, because probes write it without an identity.
-    """
-    kind, name = thing
-    if kind == KEY:
-        return len(name.encode()) - len(name)
-    return len(name.encode()) if kind == SESSION else share.checks * OUTPUT_BYTES_MAX
+def _check_bytes(check: Check) -> int:
+    """Return the size of a check with its longest output, because probes have no quota."""
+    return len(_encode(check)) + OUTPUT_BYTES_MAX
 
 
 def _charge_of_instance(
     name: str, instance: Instance, checks: Sequence[Check]
 ) -> dict[Thing, Share]:
-    size = _ROW_BYTES + sum(len(_encode(each)) for each in (instance, *checks))
+    size = _ROW_BYTES + len(_encode(instance)) + sum(map(_check_bytes, checks))
     return {(instance.service, instance.id): Share(name, 1, len(checks), size)}
 
 

@@ -9,7 +9,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.commands import ActFor, Outcome, Refused, SetRouting
-from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.catalog.tables.routing import RuleChange
@@ -23,8 +22,7 @@ _THE_NODE: Final = ActFor("", 0)
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     service, rule, rules = command.service, command.rule, catalog.routing_rules
     before, author, applied = rules.get(service), catalog.services.author, catalog.applied
-    # Nodes write this command without an identity, but only clients write it over a protocol.
-    if catalog.identities.is_enforced and author.protocol and not author.name:
+    if catalog.identities.is_enforced and author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
     if command.cas not in (None, 0 if before is None else before.revision):
         return Refused(
@@ -53,6 +51,6 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, rule))
     catalog.services.touch(service, catalog.revision)
     applied.rerouted.append(service)
-    if author == Author():
+    if author.is_node:
         applied.attributed.append((_THE_NODE, [command], [1]))
     return 1

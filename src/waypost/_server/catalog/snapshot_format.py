@@ -1,12 +1,13 @@
 """Serialize the whole catalog to a snapshot, and load it again.
 
-A version 8 snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32
-big-endian), payload``. The checksum is the CRC-32 of the payload, seeded with the checksum of the
+A snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
+payload``. The checksum is the CRC-32 of the payload, seeded with the checksum of the
 previous frame, so missing, repeated and reordered frames are detected as well as damaged ones. A
 payload is a positional MessagePack array whose first element is the frame kind:
 
-    0 Head      [0, "waypost catalog", 8, revision, now_ms, serial, services, instances, sessions,
-                 clients, has keyspace, check rows, checks revision, nodes revision]
+    0 Head      [0, "waypost catalog", 9, cluster version, revision, now_ms, wall_ms, serial,
+                 services, instances, sessions, clients, has keyspace, check rows, checks revision,
+                 nodes revision, revision at which windows last expired]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
     2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
     3 Windows   [3, [[client, [seq, index, outcome or nil, ...]], ...]]
@@ -27,29 +28,21 @@ payload is a positional MessagePack array whose first element is the frame kind:
     21 Owned    [21, [[resource, quota usage], ...]]
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
-    24 Version  [24, cluster version, wall_ms (omitted if unknown)]
     9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
     33 Layers   [33, [[[service, id], [operator's values, provider's values or nil]], ...]]
     34 Gone     [34, [[[service, id], time at which the overridden instance was removed], ...]]
     35 Rules    [35, [[service, routing rule], ...]]
     36 Rerouted [36, floor revision, floor time, [change to a routing rule, ...]]
-    32 Mark     [32, revision at which windows last expired]
 
 The frames appear in this order:
 
-1. One Head, which contains the counts that the loader uses to verify completeness, and Version.
+1. One Head, which contains the counts that the loader uses to verify completeness.
 2. Access, Identity, Logouts, Trusted and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
-4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
+4. Sessions, Windows and Bulk.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
 6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone and Rules.
 7. The history, which consists of Rerouted and Block frames and one Latest.
-
-At cluster version 1, a snapshot has version 7 and no Version frame, so that older builds can load
-it.
-
-A snapshot without the history has version 6. If the registry was also never secured, it has version
-4 and no Access frame. Version 5 lacked the trust state and the owners. All of these can be loaded.
 
 Sessions, clients, services, instances, orphans and checks are written in catalog order. That order
 is part of the state, so a loaded catalog produces the same future snapshots as the original.
@@ -66,12 +59,12 @@ from zlib import crc32
 
 import msgspec
 
-from waypost._protocol.commands import Outcome, Refused
+from waypost._protocol.commands import Outcome
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.versions import NEWEST
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
@@ -91,7 +84,7 @@ from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost._server.catalog.tables.trust import Trust
-from waypost.errors import CorruptData
+from waypost.errors import CorruptData, unsupported_format
 from waypost.model import (
     Attachment,
     Health,
@@ -104,10 +97,8 @@ from waypost.model import (
 )
 
 MAGIC: Final = "waypost catalog"
-VERSION: Final = 4
-VERSION_WITH_IDENTITIES: Final = 6
-VERSION_WITH_HISTORY: Final = 7
-VERSION_WITH_CLUSTER_VERSION: Final = 8
+FORMAT: Final = 9
+"""The version of the snapshot format. Lower numbers belong to builds that were never released."""
 CHUNK_BYTES: Final = 128 * 1024
 """The target size of a snapshot chunk.
 
@@ -116,8 +107,8 @@ A chunk of this size takes at most two milliseconds to encode.
 _CHUNK_BYTES_MAX: Final = 4 << 20
 """The size at which a chunk is split, even in the middle of a frame.
 
-Snapshot files and peer messages limit the size of a chunk, and older releases stored single rows
-that exceed those limits.
+Snapshot files and peer messages limit the size of a chunk, and a single row, such as the saved
+outcome of a transaction, can exceed those limits.
 """
 _ROWS_PER_FRAME: Final = 256
 """The maximum number of rows per frame. Small frames are quick to encode and decode."""
@@ -128,7 +119,7 @@ _BYTES_PER_FRAME: Final = 64 * 1024
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 """The maximum size of a frame.
 
-A frame holds at most one large row, and no release has stored a row of half this size. A larger
+A frame holds at most one large row, and no row reaches half of this size. A larger
 frame therefore indicates corruption.
 """
 _HEADER_BYTES: Final = 8
@@ -141,11 +132,18 @@ _ARRAY_HEADERS: Final = tuple(
 _Row = TypeVar("_Row")
 
 
-class _SnapshotHead(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+class _Format(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+    """The start of the first frame, which is the same in every format."""
+
     magic: str
-    version: int
+    format: int
+
+
+class _SnapshotHead(_Format, frozen=True, array_like=True, tag=0, gc=False):
+    cluster_version: int
     revision: Revision
     now_ms: int
+    wall_ms: int
     serial: int
     services: int
     instances: int
@@ -155,6 +153,7 @@ class _SnapshotHead(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=Fals
     check_rows: int
     checks_revision: Revision
     nodes_revision: Revision
+    expiry_revision: Revision
 
 
 class _SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -178,11 +177,7 @@ class _Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class _Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    windows: list[tuple[str, list[int | Refused | bytes | None]]]
-
-
-class _Mark(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    revision: Revision
+    windows: list[tuple[str, list[int | None]]]
 
 
 class _Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -253,8 +248,8 @@ class _Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
     revision: Revision
     is_enforced: bool
     identities: int
-    trust: Trust = Trust()
-    owned: int = 0
+    trust: Trust
+    owned: int
 
 
 class _Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
@@ -283,11 +278,6 @@ class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fa
     entries: list[EntryChanges]
 
 
-class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, omit_defaults=True, gc=False):
-    cluster_version: int
-    wall_ms: int = 0
-
-
 _CheckFrame = (
     _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
 )
@@ -299,28 +289,25 @@ _Payload = (
     | _Records
     | _Windows
     | _Bulk
-    | _Mark
     | _CheckFrame
     | _KeyspaceFrame
     | _AccessFrame
     | _HistoryBlock
     | _LatestChanges
     | _Rerouted
-    | _Version
 )
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Payload)
+_format_decoder = msgspec.msgpack.Decoder(_Format)
 
 
-def dump(
-    catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES, with_history: bool = True
-) -> Iterator[bytes]:
+def dump(catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
     """Serialize the catalog's current state as an iterator of chunks.
 
     The catalog may be modified during the iteration without affecting the result. A caller that
     stops early should close or discard the iterator.
     """
-    chunks = _dump(catalog, chunk_bytes, with_history)
+    chunks = _dump(catalog, chunk_bytes, with_history=True)
     # Advance the generator to its first yield. This captures the catalog's state now, and ensures
     # that closing the generator runs its ``finally`` block.
     next(chunks)
@@ -330,11 +317,10 @@ def dump(
 def digest(catalog: Catalog) -> bytes:
     """Return a 16-byte hash of the catalog's state, for comparing replicas.
 
-    The hash excludes the change history, which can differ between replicas. A node that loaded a
-    snapshot in an older format has a shorter history.
+    The hash excludes the change history, which does not affect the outcome of any command.
     """
     state = blake2b(digest_size=16)
-    for chunk in dump(catalog, with_history=False):
+    for chunk in _dump(catalog, CHUNK_BYTES, with_history=False):
         state.update(chunk)
     return state.digest()
 
@@ -343,7 +329,7 @@ def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
     """Rebuild a catalog from the output of ``dump``. The chunk boundaries do not matter.
 
     Raises:
-        CorruptData: The data is incomplete or damaged.
+        CorruptData: The data is incomplete or damaged, or has another format.
     """
     loader = _Loader(changes_max)
     for payload in _payloads(chunks):
@@ -351,7 +337,7 @@ def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
     return loader.finish()
 
 
-def _dump(catalog: Catalog, chunk_bytes: int, with_history: bool) -> Iterator[bytes]:
+def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator[bytes]:
     captured = catalog.capture()
     try:
         payloads = _captured(catalog, *captured, with_history)
@@ -390,10 +376,6 @@ def _captured(
     checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
-    has_access = with_history or catalog.identities.revision or catalog.trust != Trust()
-    version = VERSION_WITH_IDENTITIES if has_access else VERSION
-    if with_history:
-        version = VERSION_WITH_HISTORY if catalog.version == V1 else VERSION_WITH_CLUSTER_VERSION
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     arrivals = nodes.arrivals.copy()
@@ -403,9 +385,11 @@ def _captured(
     check_rows += len(layers) + len(gone) + len(rules)
     head = _SnapshotHead(
         MAGIC,
-        version,
+        FORMAT,
+        catalog.version,
         catalog.revision,
         catalog.now_ms,
+        catalog.wall_ms,
         catalog.serial,
         len(catalog.services),
         catalog.services.instance_count,
@@ -415,14 +399,14 @@ def _captured(
         check_rows,
         checks.revision,
         nodes.revision,
+        origins.mark,
     )
     return chain(
-        [head] if catalog.version == V1 else [head, _Version(catalog.version, catalog.wall_ms)],
-        _access_frames(catalog) if has_access else (),
+        [head],
+        _access_frames(catalog),
         _keyspace_frames(catalog) if has_keyspace else (),
         _session_frames(sessions),
         _origin_frames(origins.windows(), origins.bulk()),
-        [_Mark(origins.mark)] if origins.mark else (),
         _service_frames(services),
         _check_frames(checked, of_nodes, entries, revisions),
         map(_Arrivals, _batches(arrivals.items())),
@@ -446,7 +430,7 @@ def _history_frames(history: History) -> Iterable[_Payload]:
 
 def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
     table = catalog.identities
-    identities = list(map(_as_stored, table.by_name.values()))
+    identities = list(table.by_name.values())
     owned = catalog.owners.owned.copy()
     head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
     return chain(
@@ -456,13 +440,6 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
         map(_Trusted, _batches(list(table.rules.values()))),
         map(_Owned, _batches(owned.items())),
     )
-
-
-def _as_stored(identity: Identity) -> Identity:
-    """Omit the unused grants of cluster version 3, so that older builds write the same bytes."""
-    if identity.grants.agent or identity.grants.viewer:
-        return identity
-    return msgspec.structs.replace(identity, grants=msgspec.structs.astuple(identity.grants)[:-2])
 
 
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
@@ -601,6 +578,8 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
             if checksum != int.from_bytes(data[start + 4 : start + 8], "big"):
                 raise _damaged(f"the checksum of frame {number} does not match")
             try:
+                if number == 0:
+                    _require_format(payload)
                 yield _decoder.decode(payload)
             except msgspec.DecodeError as error:
                 raise _damaged(f"frame {number} cannot be decoded ({error})") from error
@@ -611,11 +590,22 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
         raise _damaged(f"it is truncated in frame {number}")
 
 
+def _require_format(first_frame: memoryview) -> None:
+    try:
+        found = _format_decoder.decode(first_frame)
+    except msgspec.ValidationError:
+        raise _damaged("its header is missing") from None
+    if found.magic != MAGIC:
+        raise _damaged(f"it starts with {found.magic!r} instead of {MAGIC!r}")
+    if found.format != FORMAT:
+        raise unsupported_format("The snapshot", found.format, FORMAT)
+
+
 class _Loader:
     """Rebuilds a catalog from snapshot frames."""
 
     def __init__(self, changes_max: int) -> None:
-        self._catalog = Catalog(History(changes_max=changes_max), version=V1)
+        self._catalog = Catalog(History(changes_max=changes_max))
         self._has_history = False
         self._services: dict[ServiceName, ServiceEntry] = {}
         self._head: _SnapshotHead | None = None
@@ -628,22 +618,15 @@ class _Loader:
     def take(self, payload: _Payload) -> None:
         """Add the contents of one frame to the catalog."""
         catalog = self._catalog
-        if self._head is None and not isinstance(payload, _SnapshotHead):
-            raise _damaged("its header is missing")
         match payload:
             case _SnapshotHead():
                 self._take_head(payload)
-            case _Version():
-                self._take_version(payload.cluster_version)
-                self._catalog.wall_ms = payload.wall_ms
             case _Sessions():
                 self._take_sessions(payload)
             case _Records():
                 self._take_records(payload)
             case _Windows():
                 self._take_windows(payload)
-            case _Mark():
-                catalog.origins.mark = payload.revision
             case _Bulk():
                 for client, seq, outcomes in payload.writes:
                     catalog.origins.restore_bulk(client, seq, outcomes)
@@ -700,33 +683,24 @@ class _Loader:
         if self._orphans != services.orphan_count:
             raise _damaged("its list of orphans does not match its records")
         self._check_keyspace(is_declared=head.has_keyspace)
-        self._check_access(is_declared=head.version > VERSION)
-        if head.version < VERSION_WITH_HISTORY:
-            catalog.history.begin_after(head.revision, head.now_ms)
-        elif not self._has_history:
+        self._check_access()
+        if not self._has_history:
             raise _damaged("the end of its history is missing")
         return catalog
 
     def _take_head(self, head: _SnapshotHead) -> None:
         if self._head is not None:
             raise _damaged("it contains a second header")
-        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_CLUSTER_VERSION:
+        if head.cluster_version > NEWEST:
             raise CorruptData(
-                f"The snapshot has format {head.magic!r}, version {head.version}, but this "
-                f"release reads {MAGIC!r} up to version {VERSION_WITH_CLUSTER_VERSION}. Use the "
-                "release that wrote it."
+                f"The snapshot has cluster version {head.cluster_version}, but this build supports "
+                f"versions up to {NEWEST}. Upgrade Waypost."
             )
         self._head, catalog = head, self._catalog
+        catalog.version, catalog.wall_ms = head.cluster_version, head.wall_ms
+        catalog.origins.mark = head.expiry_revision
         catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
         catalog.checks.revision, catalog.nodes.revision = head.checks_revision, head.nodes_revision
-
-    def _take_version(self, version: int) -> None:
-        if version > NEWEST:
-            raise CorruptData(
-                f"The snapshot has cluster version {version}, but this build supports versions up "
-                f"to {NEWEST}. Upgrade Waypost."
-            )
-        self._catalog.version = version
 
     def _take_rerouted(self, payload: _Rerouted) -> None:
         history = self._catalog.rule_history
@@ -847,17 +821,15 @@ class _Loader:
                 f"declares {(keyspace.pairs, keyspace.rows)}"
             )
 
-    def _check_access(self, *, is_declared: bool) -> None:
+    def _check_access(self) -> None:
         table, access = self._catalog.identities, self._access
-        found = -1 if access is None else access.identities
-        if is_declared != (access is not None) or found not in (-1, len(table.by_name)):
+        if access is None or access.identities != len(table.by_name):
             raise _damaged("some of its identities are missing")
-        if access is not None:
-            if access.owned != len(self._catalog.owners.owned):
-                raise _damaged("some of its owners are missing")
-            self._catalog.trust = access.trust
-            table.revision, table.is_enforced = access.revision, access.is_enforced
-            table.recount()
+        if access.owned != len(self._catalog.owners.owned):
+            raise _damaged("some of its owners are missing")
+        self._catalog.trust = access.trust
+        table.revision, table.is_enforced = access.revision, access.is_enforced
+        table.recount()
 
 
 def _damaged(what: str) -> CorruptData:

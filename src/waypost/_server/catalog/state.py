@@ -8,7 +8,7 @@ from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, covers
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.versions import NEWEST, V3
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import EntryChanges, History
@@ -159,7 +159,7 @@ class Catalog:
 
         An open registry does not need them, because every client may change everything.
         """
-        return self.version >= V3 and self.mode != "open"
+        return self.mode != "open"
 
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the service is visible to the client. An empty name means all services."""

@@ -15,10 +15,11 @@ import msgspec
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
-from waypost.errors import CorruptData
+from waypost.errors import CorruptData, unsupported_format
 
 IDENTITY: Final = "identity.json"
-FORMAT: Final = 2
+FORMAT: Final = 3
+"""The format of the directory. Lower numbers belong to builds that were never released."""
 _CHECKSUM: Final = re.compile(rb',"checksum":(\d{1,10})}\Z')
 
 
@@ -42,7 +43,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """
     has_peers: bool = False
     """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
-    bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
+    bootstraps_secured: bool = False
     """True if this node created a registry whose first log entry must enable authentication."""
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
@@ -74,10 +75,7 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
     finally:
         disk.close(file)
     if identity.format != FORMAT:
-        raise CorruptData(
-            f"{directory} uses format {identity.format}, but this version of Waypost reads format "
-            f"{FORMAT}. Upgrade Waypost, or run the version that wrote the directory."
-        )
+        raise unsupported_format(f"The data directory {directory}", identity.format, FORMAT)
     return identity
 
 

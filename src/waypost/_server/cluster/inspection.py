@@ -13,7 +13,7 @@ import msgspec
 from waypost._consensus.core.contract import NO_SNAPSHOT, Boot
 from waypost._consensus.core.entry import KIND_BATCH, Ballot, Index
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.heads import SegmentHead, decode_head
+from waypost._consensus.storage.heads import SegmentHead, decode_head, require_format
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.restart import recover_directory
@@ -128,9 +128,9 @@ def inspect_directory(path: Path) -> Inspection:
             f"{path} contains neither a log nor a snapshot. Pass the --data-dir of a node.",
             field="data directory",
         )
+    head = _newest_head(disk, logs)
     examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
     reports = [each for each, _ in examined]
-    head = _newest_head(disk, logs)
     file, newest = next(
         ((each.file, found) for each, found in examined if found is not None), ("", None)
     )
@@ -223,10 +223,11 @@ def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
     for name in reversed(logs):
         file = disk.open(name)
         try:
-            head = decode_head(disk.read(file, 0, BODY_START))
+            data = disk.read(file, 0, BODY_START)
         finally:
             disk.close(file)
-        if head is not None:
+        require_format(name, data)
+        if (head := decode_head(data)) is not None:
             return head
     return None
 

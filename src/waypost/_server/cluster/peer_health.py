@@ -15,7 +15,6 @@ import msgspec
 
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
-from waypost._protocol.versions import V3
 from waypost._server.cluster.membership import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
@@ -41,10 +40,10 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     durable: int
     unreachable: list[int]
     """The ids of the members with which the sender has no working connection in both directions."""
-    cluster_ms: int = 0
+    cluster_ms: int
     """The sender's cluster time, or 0 if the sender has only an estimate."""
-    wall_ms: int = 0
-    """The sender's Unix time, or 0 if the sender runs an older version."""
+    wall_ms: int
+    """The sender's Unix time."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -98,8 +97,7 @@ class PeerHealth:
     def send_report(self, nid: int) -> None:
         """Send this node's state to a peer."""
         writes, engine = self._node.writes, self._engine
-        is_known = writes.cluster_clock.is_running and self._node.catalog.version >= V3
-        cluster_ms = writes.cluster_ms(self._clock()) if is_known else 0
+        cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
         durable = engine.member_status.durable
         wall_ms = self._node.wall_ms()
         report = HealthReport(engine.applied, durable, self._unreachable, cluster_ms, wall_ms)
@@ -159,9 +157,7 @@ class PeerHealth:
     def _positions(self) -> dict[int, int]:
         """Return the index up to which this node and each reachable peer have the log."""
         status = self._engine.member_status
-        # Older nodes send no reports, so fall back to the leader's record of their progress.
-        positions = dict(status.matches) if status.role == "leader" else {}
-        positions |= self.reported_positions()
+        positions = self.reported_positions()
         reachable = self._connected_ns.keys() - self._unreachable
         own = min(self._engine.applied, status.durable)
         members = {nid: positions[nid] for nid in positions.keys() & reachable}
@@ -219,7 +215,6 @@ class PeerHealth:
         return {
             nid: report.wall_ms + (now_ns - at_ns) // 1_000_000
             for nid, (at_ns, report) in self._reports.items()
-            if report.wall_ms
         }
 
     def _link_problem(self, src: int, dst: int, members: dict[int, Peer]) -> NodeProblem:

@@ -42,7 +42,6 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
-from waypost._protocol.versions import V3
 from waypost._server.catalog.lock_sessions import (
     LEASE_TTLS,
     lost_check,
@@ -207,7 +206,7 @@ class KeyOperations:
             Invalid: The node has no such check that the principal may see.
         """
         has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
-        alive = bound_check("", ALIVE) if has_agent and self._node.catalog.version >= V3 else ALIVE
+        alive = bound_check("", ALIVE) if has_agent else ALIVE
         if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
             return tuple(alive if each == ALIVE else each for each in check_ids)
         await self._node.barrier()
@@ -219,7 +218,7 @@ class KeyOperations:
                 raise Invalid(lost_check(node, check_id).message)
             else:
                 references.append(bound_check(state.service, check_id))
-        return tuple(references) if self._node.catalog.isolates_tenants else check_ids
+        return tuple(references)
 
     async def close(self, lock_session_id: str) -> Revision:
         """Close a lock session if it is open."""
@@ -248,23 +247,17 @@ class KeyOperations:
         if held is not None:
             node.sessions.renewed(held, node.clock())
         session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
-        if session is None:
+        if session is None or held is not None:
             return
-        # A session that an older Waypost version created has a shorter lease. For such a session,
-        # skip this block, so that the code below reattaches the session with the current lease
-        # duration.
-        if session.ttl_ms == lease_ms:
-            if held is not None:
+        if session.node != node.name:
+            try:
+                await node.peers.call_owner(session.node, session_id)
+            except (Unavailable, UnknownSession):
+                # The owning node is unreachable or is expiring the session. This node takes over
+                # the session below.
+                pass
+            else:
                 return
-            if session.node != node.name:
-                try:
-                    await node.peers.call_owner(session.node, session_id)
-                except (Unavailable, UnknownSession):
-                    # The owning node is unreachable or is expiring the session. This node takes
-                    # over the session below.
-                    pass
-                else:
-                    return
         done = await self._registry.write([Attach(session_id, node.name, lease_ms, lease_ms)])
         if self._registry.visible().catalog.lock_sessions.find(lock_session.id) is None:
             # The lock session was closed during the write, so remove the lease that the write

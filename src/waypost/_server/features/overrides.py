@@ -8,25 +8,20 @@ because the provider does not undo its request after a restart.
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from waypost._protocol import wire
 from waypost._protocol.commands import (
-    Command,
     OperatorValues,
     Override,
     OverrideField,
     Register,
-    SetHealth,
 )
 from waypost._protocol.identities import ANYONE, OPERATOR
 from waypost._protocol.overrides import (
     REASON_CHARS_MAX,
     InstanceOverride,
     OverrideList,
-    is_maintenance,
 )
-from waypost._protocol.versions import V3
 from waypost._server.catalog.overrides import RETAINED_MS
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
@@ -68,26 +63,13 @@ class OverrideOperations:
         values: OperatorValues,
         reset: tuple[OverrideField, ...] = (),
     ) -> Revision:
-        """Set an operator's values above the provider's, after removing the fields in ``reset``.
-
-        Before cluster version 3, the values last only until the instance is registered again.
-        """
+        """Set an operator's values above the provider's, after removing the fields in ``reset``."""
         command = Override(service, instance_id, values, reset)
         require(command)
         await self._node.barrier()
-        catalog = self._node.catalog
-        validate_override(catalog, command)
-        commands: list[Command] = [command]
-        if catalog.version < V3:
-            is_registered = instance_id in (catalog.service(service) or ())
-            if not is_registered and (values.weight == 0 or values.enabled is False):
-                await self._registry.withdraw([(service, instance_id)])
-            record = self._registry.visible().record(service, instance_id)
-            held = Register(record.instance, record.session, *catalog.declared(record))
-            commands = _direct_changes(held, command)
-        done = await self._registry.write(commands)
-        for outcome in done.outcomes:
-            unwrap(outcome)
+        validate_override(self._node.catalog, command)
+        done = await self._registry.write([command])
+        unwrap(done.outcomes[0])
         return done.revision
 
     def is_from_operator(self, key: InstanceKey, *, looks_like_provider: bool) -> bool:
@@ -97,7 +79,7 @@ class OverrideOperations:
         token both registered the instance and may operate it.
         """
         catalog, principal = self._node.catalog, PRINCIPAL.get()
-        if catalog.version < V3 or not _may_operate(key[0]):
+        if not _may_operate(key[0]):
             return False
         share = catalog.owners.owned.get(key)
         # The catalog records no owner for the instances that an operator token registers.
@@ -186,17 +168,3 @@ def validate_override(catalog: Catalog, command: Override) -> None:
 def _may_operate(service: str) -> bool:
     principal = PRINCIPAL.get()
     return principal is None or not principal.is_limited or principal.may_operate(service)
-
-
-def _direct_changes(held: Register, command: Override) -> list[Command]:
-    """Return commands that change a record directly, for cluster versions without overrides."""
-    shown, values = overridden(held, command.values), command.values
-    instance, health, why = shown.instance, shown.health, shown.why
-    if "weight" in command.reset:
-        instance = replace(instance, weight=values.weight)
-    ends_maintenance = "enabled" in command.reset and values.enabled is None and is_maintenance(why)
-    if ends_maintenance or (values.enabled and health == "draining"):
-        health, why = "passing", ""
-    register = Register(instance, held.session, health, why)
-    set_health = SetHealth(command.service, command.id, health, why)
-    return [set_health] if instance == held.instance else [register, set_health]

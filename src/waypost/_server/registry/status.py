@@ -40,7 +40,6 @@ def status_of(
         released=engine.released,
         age_ms=node.age_ms,
         unready_reason=unready_reason,
-        warnings=[each.message for each in problems if each.severity != "critical"],
         problems=problems,
         eviction_paused=node.eviction_pause.instances_kept,
         mode=node.catalog.mode,

@@ -8,14 +8,21 @@ direction. The accepting side sends nothing after its welcome.
 The format is positional MessagePack, and fields are only ever appended.
 """
 
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 
 from waypost._protocol.commands import Origin, Outcome
-from waypost._protocol.versions import V1, Build
+from waypost._protocol.versions import Build
+from waypost.errors import Invalid
 
-PEER_VERSION: Final = 1
+PEER_VERSION: Final = 2
+"""The version of the peer protocol, which is the first field of each handshake message.
+
+Version 1 belongs to builds that were never released, and is rejected. Higher versions are accepted,
+because only a later release can know whether it is compatible with this one.
+"""
 PEER_BYTES_MAX: Final = 96 << 20
 """The maximum size of a frame sent between cluster members.
 
@@ -71,6 +78,7 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     address: str
     """The ``host:port`` at which peers can reach the sender's native port."""
+    build: Build
     wants: int = 0
     """The node id of the intended recipient.
 
@@ -83,7 +91,6 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The receiver ignores the transmitted value and computes the hash from the key in the TLS
     handshake instead.
     """
-    build: Build = Build()
     has_disk: bool = True
     """False if the sender has no copy of the log, and only follows the log in etcd."""
 
@@ -124,7 +131,7 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The addresses are sent separately because the configuration of a single-node cluster may not
     include an address.
     """
-    max_cluster_version: int = V1
+    max_cluster_version: int = 0
     """The highest cluster version that the node supports. Only a node without a cluster sets it."""
 
 
@@ -273,10 +280,32 @@ class StreamDone(msgspec.Struct, frozen=True, array_like=True, gc=False):
     why: str = ""
 
 
+class _Handshake(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The start of a handshake message, which is the same in every version."""
+
+    version: int
+
+
+_Message = TypeVar("_Message")
+
+
+def _decode_handshake(kind: type[_Message], body: bytes) -> _Message:
+    """Decode a handshake message, or raise ``Invalid`` if its version is not supported."""
+    version = msgspec.msgpack.decode(body, type=_Handshake).version
+    if version < PEER_VERSION:
+        raise Invalid(
+            f"A node of an earlier, unreleased build (peer protocol {version}) cannot be in a "
+            f"cluster with this release (peer protocol {PEER_VERSION}). Check the addresses in "
+            "--cluster and --join.",
+            field="version",
+        )
+    return msgspec.msgpack.decode(body, type=kind)
+
+
 encode = msgspec.msgpack.Encoder().encode
-decode_peer_hello = msgspec.msgpack.Decoder(PeerHello).decode
-decode_bootstrap_request = msgspec.msgpack.Decoder(BootstrapRequest).decode
-decode_bootstrap_response = msgspec.msgpack.Decoder(BootstrapResponse).decode
+decode_peer_hello = partial(_decode_handshake, PeerHello)
+decode_bootstrap_request = partial(_decode_handshake, BootstrapRequest)
+decode_bootstrap_response = partial(_decode_handshake, BootstrapResponse)
 decode_invited = msgspec.msgpack.Decoder(Invited).decode
 decode_admitted = msgspec.msgpack.Decoder(Admitted).decode
 decode_claim = msgspec.msgpack.Decoder(Claim).decode

@@ -6,7 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, HardState, SnapshotMeta
-from waypost._consensus.storage.heads import SegmentHead, decode_head, encode_head, head_version
+from waypost._consensus.storage.heads import (
+    VERSION,
+    SegmentHead,
+    decode_head,
+    encode_head,
+    head_version,
+)
 from waypost._consensus.storage.records import BODY_START, SECTOR
 
 U32 = st.integers(0, 2**32 - 1)
@@ -14,7 +20,7 @@ U64 = st.integers(0, 2**64 - 1)
 BALLOTS = st.builds(Ballot, U64, U64, U32)
 HARDS = st.builds(HardState, BALLOTS, BALLOTS, U64, st.booleans())
 SNAPS = st.builds(SnapshotMeta, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), U32)
-HEADS = st.builds(SegmentHead, U64, U32, U64, U64, U64, U32, HARDS, SNAPS, U64, U64, U64)
+HEADS = st.builds(SegmentHead, U64, U32, U64, U64, U64, U32, HARDS, SNAPS, U64, U64, U64, U64)
 
 HEAD = SegmentHead(
     cluster=1,
@@ -28,6 +34,7 @@ HEAD = SegmentHead(
     previous=8,
     previous_end=9,
     durable_end=10,
+    size=4096,
 )
 
 
@@ -54,11 +61,11 @@ def test_any_flipped_bit_is_detected(bit: int) -> None:
 def test_newer_format_is_identified_but_not_decoded() -> None:
     data = bytearray(encode_head(HEAD))
     for start in (0, SECTOR):
-        data[start + 8] = 3
+        data[start + 8] = VERSION + 1
         crc = zlib.crc32(data[start : start + SECTOR - 4])
         data[start + SECTOR - 4 : start + SECTOR] = crc.to_bytes(4, "little")
 
-    assert head_version(bytes(data)) == 3
+    assert head_version(bytes(data)) == VERSION + 1
     assert decode_head(bytes(data)) is None
 
 

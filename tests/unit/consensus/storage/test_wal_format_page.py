@@ -37,10 +37,11 @@ def test_segment_head_offsets_match_the_code() -> None:
             previous=0xBA,
             previous_end=0xBB,
             durable_end=0xBC,
+            size=0xBD,
         )
     )
     expected = {
-        "version": 2,
+        "version": 3,
         "cluster": 0xC1,
         "number": 0xB3,
         "segment": 0xB4,
@@ -55,6 +56,7 @@ def test_segment_head_offsets_match_the_code() -> None:
         "previous": 0xBA,
         "previous_end": 0xBB,
         "durable_end": 0xBC,
+        "size": 0xBD,
     }
     table = PAGE.split("## Segments")[1].split("## Batches")[0]
     rows = {name: (int(offset), int(size)) for offset, size, name in ROW.findall(table)}

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-import waypost
 from tests.support.native_peer import Peer, refusal
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
@@ -14,10 +13,9 @@ from waypost._protocol import wire
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import Grants
 from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.versions import V2
 from waypost._server.features.traffic import routing
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost.errors import Invalid, Rejected
+from waypost.errors import Invalid
 
 SPLIT = "/api/v1/splits/orders"
 ROLLOUT = "/api/v1/rollouts/orders"
@@ -182,16 +180,6 @@ async def test_rule_change_ends_a_blocking_query(server: LocalServer) -> None:
     revision = await server.features.routing.set_split("orders", SHARES)
 
     assert (await blocked).headers["x-consul-index"] == str(revision)
-
-
-async def test_old_cluster_version_is_an_error_and_not_an_empty_list(server: LocalServer) -> None:
-    server.node.catalog.version = V2
-    async with waypost.connect(server.native_address, cache_dir=None) as registry:
-        with pytest.raises(Rejected, match="cluster upgrade"):
-            await registry.splits()
-        with pytest.raises(Rejected, match="cluster upgrade"):
-            await registry.split("orders", SHARES)
-    await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
 
 
 async def test_rule_without_instances_is_not_a_missing_service(

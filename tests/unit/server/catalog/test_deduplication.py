@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import check_invariants, instance
-from waypost._consensus.storage.snapshots import CHUNK_BYTES_MAX
 from waypost._protocol.commands import (
     ActFor,
     Command,
@@ -16,7 +15,6 @@ from waypost._protocol.commands import (
     Origin,
     Outcome,
     PutIdentity,
-    RaiseVersion,
     Refused,
     Register,
     RevokeIdentity,
@@ -25,7 +23,6 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.identities import Grants
-from waypost._protocol.versions import V1, V2, V3
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog import deduplication
 from waypost._server.catalog.apply import apply_entry
@@ -234,7 +231,7 @@ def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
     for index in range(1, 6):
         apply_entry(catalog, index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
 
-    assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 2 + 1 + 5
+    assert len(list(dump(catalog, chunk_bytes=1))) == 4 + 5  # Head, Access, Windows, Latest
 
 
 def write_at(catalog: Catalog, now_ms: int, client: str, seq: int = 1) -> bool:
@@ -264,14 +261,6 @@ def test_retry_after_a_long_outage_of_the_cluster_is_deduplicated() -> None:
     assert write_at(catalog, 100 * EXPIRY_MS, "c-1")
 
 
-def test_clients_do_not_expire_before_cluster_version_3() -> None:
-    catalog = Catalog(version=V2)
-    for period in range(5):
-        write_at(catalog, period * EXPIRY_MS, f"c-{period}")
-
-    assert (len(catalog.origins), catalog.origins.mark) == (5, 0)
-
-
 def send(catalog: Catalog, client: str, seq: int, *commands: Command) -> list[Outcome]:
     batch = LogBatch(1, [list(commands)], [Origin(client, seq)])
     return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
@@ -294,7 +283,6 @@ def test_refusals_of_one_identity_are_bounded_and_do_not_evict_those_of_another(
 
 def test_many_clients_of_one_identity_do_not_evict_those_of_another() -> None:
     origins = Origins(clients_max=100)
-    origins.is_fair = True
     write(origins, "ann/c", 1, 1)
     for number in range(500):
         write(origins, f"pay/{number}", 1, 2)
@@ -334,16 +322,3 @@ def test_retry_has_no_effect_after_its_identity_is_created_again() -> None:
     register()
 
     assert not catalog.service("orders")
-
-
-def test_huge_refusals_of_an_older_release_fit_in_a_snapshot_until_the_upgrade() -> None:
-    catalog = Catalog(version=V1)
-    for number in range(34):
-        send(catalog, f"pay/{number // 16}", number, Deregister("x" * 2_000_000, "i-1"))
-
-    chunks = list(dump(catalog))
-
-    assert max(map(len, chunks)) <= CHUNK_BYTES_MAX < sum(map(len, chunks))
-    assert list(load(chunks).origins.windows()) == list(catalog.origins.windows())
-    send(catalog, "ann/c", 1, RaiseVersion(V3))
-    assert len(b"".join(dump(catalog))) < 10_000

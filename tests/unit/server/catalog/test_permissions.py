@@ -122,7 +122,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     LogIn: (LogIn("me", "me", RULE, Grants(), b"", 1, ""), set()),
     EndLogin: (EndLogin("ann", b""), set()),
     SetAccess: (SetAccess(False), set()),
-    RaiseVersion: (RaiseVersion(2), set()),
+    RaiseVersion: (RaiseVersion(1), set()),
     Secure: (Secure("f"), set()),
     Reopen: (Reopen(), set()),
     RotateSecret: (RotateSecret("g", "f", (), 1), set()),

@@ -25,13 +25,14 @@ from waypost._protocol.commands import (
     Suspect,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.eviction import Bucket
-from waypost._server.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
+from waypost._server.catalog.snapshot_format import CHUNK_BYTES, FORMAT, digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.catalog.tables.trust import Trust
 from waypost.errors import CorruptData
 from waypost.model import Record
 
@@ -133,17 +134,6 @@ def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> N
 
     assert list(dump(loaded)) == list(dump(live))
     assert state(loaded) == state(live)
-
-
-def test_the_history_of_an_older_snapshot_begins_at_its_revision() -> None:
-    catalog = busy(50)
-
-    loaded = load(dump(catalog, with_history=False))
-
-    assert loaded.history.floor == 50
-    assert loaded.history.since("", 49) is None
-    assert loaded.history.since("", 50) == []
-    assert all(loaded.since(name, 50) == [] for name in loaded.service_names())
 
 
 def test_the_bounds_of_the_history_are_those_asked_for() -> None:
@@ -284,11 +274,12 @@ def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
     feed.one(Expire("s-1", attachment))
     assert feed.catalog.services.orphan_count == 1_050
 
-    chunks = dump(feed.catalog, chunk_bytes=1, with_history=False)
+    chunks = dump(feed.catalog, chunk_bytes=1)
     frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
+    records = [frame for frame in frames if frame[0] == 2]
 
-    assert [len(frame[4]) for frame in frames[2:]] == [1_050, 0, 0, 0, 0]
-    assert [len(frame[5]) for frame in frames[2:]] == [256, 256, 256, 256, 26]
+    assert [len(frame[4]) for frame in records] == [1_050, 0, 0, 0, 0]
+    assert [len(frame[5]) for frame in records] == [256, 256, 256, 256, 26]
     assert state(load(dump(feed.catalog))) == state(feed.catalog)
 
 
@@ -351,9 +342,11 @@ def framed(*payloads: object) -> list[bytes]:
 
 
 RECORD = Record(instance(incarnation=1), "passing", 1, "", False, "", 1)
-HEAD = [0, "waypost catalog", 4, 9, 1_000, 9, 1, 1, 0, 0, False, 0, 0, 0]
-KEYED = [*HEAD[:10], True, 0, 0, 0]
-CHECKED = [*HEAD[:11], 1, 9, 0]
+HEAD = [0, "waypost catalog", 9, 1, 9, 1_000, 0, 9, 1, 1, 0, 0, False, 0, 0, 0, 0]
+KEYED = [*HEAD[:12], True, 0, 0, 0, 0]
+CHECKED = [*HEAD[:13], 1, 9, 0, 0]
+ACCESS = [19, 0, False, 0, Trust(), 0]
+RECORDS = [2, "orders", 1, None, [], [RECORD]]
 ROW = [5, [["orders", "i-1", "passing", "", []]]]
 LOST = [5, [["orders", "i-2", "passing", "", []]]]
 KEYSPACE = [16, 8, 0, 3, 1, 1, 0, []]
@@ -367,20 +360,20 @@ HELD = Record(instance(incarnation=1), "passing", 1, "", False, "s-1", 1)
 
 
 def test_the_format_is_the_one_described() -> None:
-    head = [0, "waypost catalog", 4, 9, 1_000, 9, 1, 1, 1, 1, True, 4, 8, 7]
+    head = [0, "waypost catalog", 9, 1, 9, 1_000, 2_000, 9, 1, 1, 1, 1, True, 4, 8, 7, 2]
     keyspace = [16, 8, 0, 3, 1, 1, 3, [EVENT]]
     rows = [[18, [HOLDER], [], []], [18, [], [["k", 9_000]], []], [18, [], [], [["gone/", 5]]]]
     pairs = [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]
     sessions = [1, [["s-1", "n-1", 3, 10_000, 2_000]]]
-    windows = [3, [["c-1", [7, 4, ["invalid", "port: 0"], 8, 5, None, 9, 6, 4]]]]
-    bulk = [4, [["c-0", 3, []], ["c-1", 8, [3, 4]]]]
+    windows = [3, [["c-1", [7, 4, None, 8, 5, None, 9, 6, 4]]]]
+    bulk = [4, [["c-0", 3, []], ["c-1", 7, [["invalid", "port: 0"]]], ["c-1", 8, [3, 4]]]]
     records = [2, "orders", 4, [5, 1_000, 900], [], [HELD]]
     checked = [5, [["orders", "i-1", "passing", "", [STATE]]]]
     node_checks = [6, [["m-1", [NODE_STATE]]]]
     nodes = [7, [["m-1", "10.0.0.7", "", {}, {}, 7]]]
     revisions = [8, [["orders", 8]]]
-    written = [head, keyspace, *rows, pairs, sessions, windows, bulk, records]
-    written += [checked, node_checks, nodes, revisions]
+    written = [head, ACCESS, keyspace, *rows, pairs, sessions, windows, bulk, records]
+    written += [checked, node_checks, nodes, revisions, [23, 9, 1_000, []]]
 
     loaded = load(framed(*written))
 
@@ -390,6 +383,7 @@ def test_the_format_is_the_one_described() -> None:
     assert (loaded.checks.revision, loaded.nodes.revision) == (8, 7)
     assert loaded.checks.revisions == {"orders": 8}
     assert (loaded.revision, loaded.now_ms, loaded.serial) == (9, 1_000, 9)
+    assert (loaded.version, loaded.wall_ms, loaded.origins.mark) == (1, 2_000, 2)
     assert loaded.service("orders") == {"i-1": HELD}
     assert loaded.services.by_name["orders"].bucket == Bucket(5, 1_000, 900)
     assert loaded.service_revision("orders") == 4
@@ -403,17 +397,7 @@ def test_the_format_is_the_one_described() -> None:
     assert again.repeated == {0: 6, 1: 5, 2: 4}
     assert again.outcomes == [[4], [3, 4], [Refused("invalid", "port: 0")]]
     loaded = load(framed(*written))
-    assert list(dump(loaded, with_history=False)) == [b"".join(framed(*written))]
-
-
-def test_a_snapshot_that_an_older_build_wrote_still_loads() -> None:
-    """Commit b9afa33 wrote the file, from the first 40 entries of its workload."""
-    loaded = load([(DATA / "snapshot-v4.bin").read_bytes()])
-
-    assert (loaded.revision, loaded.services.instance_count, len(loaded.services)) == (40, 91, 3)
-    assert (len(loaded.sessions), loaded.serial, loaded.checks.count) == (5, 270, 11)
-    check_invariants(loaded)
-    assert digest(load(dump(loaded))) == digest(loaded)
+    assert list(dump(loaded)) == [b"".join(framed(*written))]
 
 
 def without_refusal_messages(catalog: Catalog) -> Catalog:
@@ -425,18 +409,17 @@ def without_refusal_messages(catalog: Catalog) -> Catalog:
     stripped = load(dump(catalog))
     stripped.origins = Origins()
     for client, window in catalog.origins.windows():
-        stripped.origins.restore_window(client, list(map(strip, window)))
+        stripped.origins.restore_window(client, list(window))
     for (client, seq), (_, packed) in catalog.origins.bulk():
         outcomes = msgspec.msgpack.decode(packed, type=list[Outcome])
         stripped.origins.restore_bulk(client, seq, list(map(strip, outcomes)))
     return stripped
 
 
-def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> None:
-    """The 160 entries date from commit b91fbe0. They cover every command and most refusals.
+def test_rules_of_cluster_version_1_never_change() -> None:
+    """The 160 frozen entries cover the commands for instances, checks and keys, and most refusals.
 
-    The wording of a refusal may change between releases, so only its code is compared. The last
-    field of a check, ``registered_from``, was added later and is empty here.
+    The wording of a refusal may change between releases, so only its code is compared.
     """
     entries = msgspec.msgpack.decode((DATA / "entries.bin").read_bytes(), type=list[LogBatch])
     catalog, found = Catalog(version=V1), blake2b(digest_size=16)
@@ -445,7 +428,7 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "9c862a27a49125345ad0eb33a9297946"
+    assert found.hexdigest() == "0bb42524b69a0fdc74a68488b5c8f50d"
 
 
 @pytest.mark.parametrize(
@@ -453,8 +436,12 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
     [
         ([], "empty"),
         ([[1, []]], "header is missing"),
-        ([[2, "orders", 1, None, [], [RECORD]], HEAD], "header is missing"),
+        ([RECORDS, HEAD], "header is missing"),
         ([HEAD, HEAD], "second"),
+        ([[0, "x", *HEAD[2:]]], "starts with 'x'"),
+        ([HEAD, RECORDS], "identities are missing"),
+        ([HEAD, [*ACCESS[:-1], 1], RECORDS], "owners are missing"),
+        ([HEAD, ACCESS, RECORDS], "end of its history"),
         ([HEAD, [2, "orders", 1, None, [], []]], "its header declares"),
         ([HEAD, [2, "orders", 1, None, [], [HELD]]], "session 's-1'"),
         ([HEAD, [2, "orders", 1, None, ["i-1"], [RECORD]]], "orphans"),
@@ -462,22 +449,22 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
         ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be decoded"),
         ([HEAD, [7]], "cannot be decoded"),
         (
-            [CHECKED, [2, "orders", 1, None, [], [RECORD]]],
+            [CHECKED, RECORDS],
             "0 check and node rows, but its header declares 1",
         ),
         (
-            [HEAD, [2, "orders", 1, None, [], [RECORD]], ROW],
+            [HEAD, RECORDS, ROW],
             "1 check and node rows, but its header declares 0",
         ),
-        ([CHECKED, [2, "orders", 1, None, [], [RECORD]], LOST], "missing"),
+        ([CHECKED, RECORDS, LOST], "missing"),
         ([HEAD, [3, [["c-1", []]]]], "0 fields"),
         ([HEAD, [3, [["c-1", [1, 1]]]]], "2 fields"),
         ([HEAD, [3, [["c-1", [1, 1, 1]]]]], "its header declares"),
         ([HEAD, "nonsense"], "cannot be decoded"),
-        ([KEYED, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
-        ([HEAD, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
+        ([KEYED, RECORDS], "contradict"),
+        ([HEAD, KEYSPACE, RECORDS], "contradict"),
         (
-            [KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]],
+            [KEYED, KEYSPACE, RECORDS],
             "counts of keys and keyspace rows are",
         ),
         ([KEYED, KEYSPACE, KEYSPACE], "second keyspace"),
@@ -493,23 +480,23 @@ def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
         load(framed(*payloads))
 
 
-@pytest.mark.parametrize(("cluster_version", "written"), [(V1, 7), (NEWEST, 8)])
-def test_the_cluster_version_selects_the_format(cluster_version: int, written: int) -> None:
-    (chunk,) = dump(Catalog(version=cluster_version))
-
-    assert b"waypost catalog" + bytes([written]) in chunk
-    assert load([chunk]).version == cluster_version
-
-
-def test_a_snapshot_of_an_unsupported_cluster_version_is_refused() -> None:
-    with pytest.raises(CorruptData, match="Upgrade Waypost"):
-        load(dump(Catalog(version=NEWEST + 1)))
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [(4, "unreleased build"), (FORMAT - 1, "unreleased build"), (FORMAT + 1, "Upgrade Waypost")],
+)
+def test_other_format_is_rejected(number: int, message: str) -> None:
+    with pytest.raises(CorruptData, match=message):
+        load(framed([0, "waypost catalog", number, "the rest may differ"]))
 
 
-@pytest.mark.parametrize("head", [[0, "waypost catalog", 9, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
-def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
-    with pytest.raises(CorruptData, match="Use the release that wrote it"):
-        load(framed(head))
+def test_frame_larger_than_a_chunk_is_split() -> None:
+    catalog = Catalog()
+    catalog.origins.restore_bulk("c-1", 1, [bytes(5 << 20)])
+
+    chunks = list(dump(catalog))
+
+    assert max(map(len, chunks)) == 4 << 20
+    assert digest(load(chunks)) == digest(catalog)
 
 
 def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:

@@ -15,7 +15,6 @@ from waypost._protocol.commands import (
     Detach,
     Expire,
     LogBatch,
-    RaiseVersion,
     Refused,
     Register,
     Secure,
@@ -23,7 +22,6 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.versions import V2, V3
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import digest, dump, load
@@ -897,17 +895,3 @@ def test_requested_incarnation_does_not_raise_the_counter_of_a_secured_registry(
 
     assert feed.one(Register(instance("i-2"))) < 10
     assert feed.one(Register(instance(), "s-1")) == 2**52 + 1
-
-
-def test_upgrade_repairs_an_exhausted_counter() -> None:
-    feed = Feed()
-    feed.catalog.version = V2
-    feed.one(Register(instance(incarnation=2**53 - 1)))
-    held = feed.one(Register(instance("i-2")))
-    feed.attach()
-
-    feed.one(RaiseVersion(V3))
-
-    assert feed.one(Register(instance("i-3"))) < 2**52
-    assert feed.one(Register(instance("i-2", incarnation=held), "s-1")) == held == 2**53
-    assert feed.one(Register(instance("i-2"))) == held + 1

@@ -1,118 +1,144 @@
 """The cluster version: its initial value, raising it, and the commands that depend on it."""
 
-import asyncio
-import shutil
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from tests.unit.server.cluster.nodes import scenario
-from tests.unit.server.cluster.test_old_directories import SAMPLES
+from tests.support.clusters import Cluster
+from tests.support.next_release import NEXT_VERSION, support_next_version
+from tests.support.nodes import running_server
+from tests.support.waiting import wait_until
 from waypost._protocol import commands
-from waypost._protocol.commands import (
-    FireEvent,
-    LogBatch,
-    RaiseVersion,
-    SetAccess,
-    decode_part,
-    encode_part,
-)
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.commands import FireEvent, LogBatch, RaiseVersion, SetAccess, decode_part
+from waypost._protocol.versions import NEWEST
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster import bootstrap
 from waypost._server.cluster.inspection import inspect_directory
-from waypost._server.cluster.startup import NodeConfig, open_node
-from waypost._server.registry.operations.services import NodeRegistry
-from waypost.errors import Rejected
+from waypost._server.cluster.startup import NodeConfig
+from waypost.errors import CorruptData, Rejected
+
+EVENT = FireEvent("e-1", "deploy")
 
 
-async def open_registry(path: Path) -> NodeRegistry:
-    def fail(error: BaseException) -> None:
-        raise error
-
-    return NodeRegistry(await open_node(NodeConfig(name="old", data_dir=str(path)), on_fatal=fail))
+@pytest.fixture
+def config(tmp_path: Path) -> NodeConfig:
+    return NodeConfig(data_dir=str(tmp_path))
 
 
-async def test_new_node_starts_at_the_newest_version(tmp_path: Path) -> None:
-    registry = await open_registry(tmp_path)
-    assert registry.status(None).warnings == [], "The first version is not committed yet."
-    await registry.write([FireEvent("e-1", "deploy")])
-
-    assert registry.status(None).cluster_version == NEWEST
-    assert registry.status(None).warnings == []
-    await registry.node.stop()
+async def create_registry(config: NodeConfig) -> None:
+    async with running_server(config) as server:
+        await server.registry.write([EVENT])
 
 
-async def test_new_cluster_starts_at_the_newest_version(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c")
-        for name in "abc":
-            await world.register(name, name)
+@pytest.mark.parametrize("version", [NEWEST, NEXT_VERSION])
+async def test_new_node_starts_at_its_newest_version(
+    config: NodeConfig, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    if version == NEXT_VERSION:
+        support_next_version(monkeypatch)
+    async with running_server(config) as server:
+        assert server.registry.status().problems == []
+        await server.registry.write([EVENT])
 
-        assert {server.node.catalog.version for server in world.up.values()} == {NEWEST}
-        assert [each.name for each in (await world.request("upgrade")).members] == [*"abc"]
+        status = server.registry.status()
+        assert (status.cluster_version, status.problems) == (version, [])
 
 
-async def test_old_directory_keeps_its_version_until_upgraded(tmp_path: Path) -> None:
-    shutil.copytree(SAMPLES / "alone", tmp_path / "data")
-    registry = await open_registry(tmp_path / "data")
-    await registry.write([FireEvent("e-1", "deploy")])
-    assert registry.status(None).cluster_version == V1
-    assert "waypost cluster upgrade" in registry.status(None).warnings[0]
+async def test_new_cluster_starts_at_its_newest_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    support_next_version(monkeypatch)
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        await wait_until(
+            lambda: {each.node.catalog.version for each in cluster.up.values()} == {NEXT_VERSION},
+            "all nodes have the next version",
+        )
 
-    await registry.cluster(ClusterRequest("upgrade"))
-    await registry.node.stop()
+        assert [each.name for each in (await cluster.request("upgrade")).members] == [*"abc"]
 
-    assert inspect_directory(tmp_path / "data").directory.damage == []
-    registry = await open_registry(tmp_path / "data")
-    assert registry.status(None).cluster_version == NEWEST
-    assert registry.status(None).warnings == []
-    await registry.node.stop()
+
+async def test_registry_keeps_its_version_until_upgraded(
+    config: NodeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_registry(config)
+    support_next_version(monkeypatch)
+    async with running_server(config) as server:
+        await server.registry.write([EVENT])
+        status = server.registry.status()
+        assert status.cluster_version == NEWEST
+        assert "waypost cluster upgrade" in status.problems[0].message
+
+        await server.registry.cluster(ClusterRequest("upgrade"))
+
+    assert inspect_directory(Path(config.data_dir)).directory.damage == []
+    async with running_server(config) as server:
+        status = server.registry.status()
+        assert (status.cluster_version, status.problems) == (NEXT_VERSION, [])
 
 
 async def test_new_command_is_rejected_until_the_version_is_raised(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    config: NodeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(commands.SINCE_VERSION, FireEvent, NEWEST)
-    shutil.copytree(SAMPLES / "alone", tmp_path / "data")
-    registry = await open_registry(tmp_path / "data")
+    await create_registry(config)
+    support_next_version(monkeypatch)
+    monkeypatch.setitem(commands.SINCE_VERSION, FireEvent, NEXT_VERSION)
+    async with running_server(config) as server:
+        with pytest.raises(Rejected, match="Upgrade all nodes, then run 'waypost cluster upgrade'"):
+            await server.registry.write([EVENT])
+        await server.register("orders", "o-1")
 
-    with pytest.raises(Rejected, match="Upgrade all nodes, then run 'waypost cluster upgrade'"):
-        await registry.write([FireEvent("e-1", "deploy")])
-    await registry.cluster(ClusterRequest("upgrade"))
-    await registry.write([FireEvent("e-1", "deploy")])
-    await registry.node.stop()
+        await server.registry.cluster(ClusterRequest("upgrade"))
+        await server.registry.write([EVENT])
 
 
 async def test_version_is_not_raised_while_a_member_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bootstrap, "NEWEST", V1)
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c")
-        await world.up.pop("c").stop()
-        await world.register("a", "i-1")
-        node = world.up["a"].node
-        async with asyncio.timeout(10):
-            while "c" in node.cluster_version.builds():
-                await asyncio.sleep(0.01)
+    support_next_version(monkeypatch)
+    monkeypatch.setattr(bootstrap, "NEWEST", NEWEST)
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        await cluster.stop("c")
+        await cluster.register("a", "i-1")
+        status = cluster.up["a"].registry.status
+        await wait_until(lambda: "c" not in status().builds, "a has lost its connection to c")
 
         with pytest.raises(Rejected, match="while c cannot be reached"):
-            await world.request("upgrade")
-        assert node.catalog.version == V1
+            await cluster.request("upgrade")
+        assert status().cluster_version == NEWEST
 
 
-def test_initial_version_is_accepted_after_a_peer_has_enabled_authentication() -> None:
-    catalog = Catalog(version=V1)
+def test_initial_version_is_accepted_after_authentication_is_enabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    support_next_version(monkeypatch)
+    catalog = Catalog(version=NEWEST)
+    batch = LogBatch(1, [[SetAccess(True, is_first=True)], [RaiseVersion(NEXT_VERSION)]])
 
-    apply_entry(catalog, 1, LogBatch(1, [[SetAccess(True, is_first=True)], [RaiseVersion(NEWEST)]]))
+    apply_entry(catalog, 1, batch)
 
-    assert (catalog.mode, catalog.version) == ("enforced", NEWEST)
+    assert (catalog.mode, catalog.version) == ("enforced", NEXT_VERSION)
 
 
 def test_unsupported_version_cannot_be_decoded() -> None:
-    with pytest.raises(msgspec.ValidationError):
-        decode_part(encode_part([RaiseVersion(NEWEST + 1)]))
+    tag = RaiseVersion.__struct_config__.tag
+
+    with pytest.raises(msgspec.ValidationError, match="does not support cluster version"):
+        decode_part(msgspec.msgpack.encode([[tag, NEXT_VERSION]]))
+
+
+def test_snapshot_needs_a_build_that_supports_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshots = {
+        version: list(dump(Catalog(version=version))) for version in (NEWEST, NEXT_VERSION)
+    }
+    with pytest.raises(CorruptData, match="Upgrade Waypost"):
+        load(snapshots[NEXT_VERSION])
+
+    support_next_version(monkeypatch)
+
+    assert [load(chunks).version for chunks in snapshots.values()] == [NEWEST, NEXT_VERSION]

@@ -129,7 +129,7 @@ async def test_damaged_file_is_repaired_or_named(
 
 async def test_changed_digit_in_the_identity_is_detected(data_dir: Path) -> None:
     path = data_dir / "identity.json"
-    path.write_text(path.read_text().replace('"format":2', '"format":6'))
+    path.write_text(path.read_text().replace('"format":3', '"format":6'))
 
     with pytest.raises(CorruptData, match=r"identity\.json .*checksum"):
         await server_on(data_dir).start()

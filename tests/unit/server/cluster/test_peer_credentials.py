@@ -10,6 +10,7 @@ import waypost
 from tests.support.clusters import Cluster
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.versions import NEWEST, Build
 from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport import peer_frames
@@ -59,7 +60,9 @@ async def test_secured_node_rejects_peers_without_the_secret(
         response = await send_first_frame(
             cluster.addresses["a"], BOOTSTRAP, peer_frames.encode(request)
         )
-        hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
+        hello = PeerHello(
+            PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "", Build("test", NEWEST)
+        )
         welcome = await send_first_frame(
             cluster.addresses["a"], PEER_HELLO, peer_frames.encode(hello)
         )
@@ -100,7 +103,16 @@ async def test_secret_does_not_allow_impersonating_a_member(
             member.nid for member in (await cluster.request("status")).members if member.name == "c"
         )
 
-        hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")
+        hello = PeerHello(
+            PEER_VERSION,
+            node.cluster,
+            int(node.cluster, 16),
+            nid,
+            "c",
+            1,
+            "",
+            Build("test", NEWEST),
+        )
         kind, body = await send_first_frame(
             cluster.addresses["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
         )

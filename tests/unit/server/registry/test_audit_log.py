@@ -75,7 +75,7 @@ def test_line_has_actor_address_time_and_commands_but_no_secret(
         "time": "2023-11-14T22:13:20.123Z",
         "revision": 9,
         "by": "operator",
-        "door": "http",
+        "protocol": "http",
         "address": "10.0.0.7",
     }
     assert did[0] == {
@@ -87,7 +87,7 @@ def test_line_has_actor_address_time_and_commands_but_no_secret(
         "health": "warning",
     }
     assert did[1] == {"what": "put-identity", "name": "pay", "grants": {"register": ["pay"]}}
-    assert [each["what"] for each in did[2:4]] == ["add-proof", "transact"]
+    assert [each["what"] for each in did[2:4]] == ["add-credential", "transact"]
     assert did[3]["operations"] == [{"what": "put-key", "key": "db/password"}]
     assert did[4] == {
         "what": "deregister",

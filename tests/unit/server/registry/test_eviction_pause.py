@@ -15,7 +15,6 @@ from waypost._protocol.commands import (
     SetHealth,
     decode_part,
 )
-from waypost._protocol.versions import V2
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
@@ -330,13 +329,3 @@ def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:
     cluster.run(10)
 
     assert [record.suspect for record in cluster.catalog.records("orders")] == [False] * 3
-
-
-def test_cluster_of_an_older_version_writes_no_reports() -> None:
-    cluster = Cluster()
-    cluster.catalog.version = V2
-    silence(cluster.provide("orders", 3))
-
-    cluster.run(9)
-
-    assert cluster.registered("orders") == 0

@@ -12,6 +12,7 @@ import pytest
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.versions import NEWEST, Build
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     MEMBER,
@@ -43,7 +44,9 @@ class PeerHarness:
         self.gone: list[int] = []
         self.hellos: list[PeerHello] = []
         self.discarding = discarding
-        self._hello = PeerHello(PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "")
+        self._hello = PeerHello(
+            PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "", Build("test", NEWEST)
+        )
         self.peers: Peers
         self.server: asyncio.Server
 
@@ -286,7 +289,9 @@ async def test_unfinished_frames_of_unexpected_peers_are_limited() -> None:
 
 
 def _hello(nid: int, *, cluster: str = "c1", lineage: int = 7, nonce: int = 1) -> PeerHello:
-    return PeerHello(PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "")
+    return PeerHello(
+        PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "", Build("test", NEWEST)
+    )
 
 
 async def _dial_as(harness: PeerHarness, hello: PeerHello) -> wire.Fault:

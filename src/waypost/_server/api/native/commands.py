@@ -21,6 +21,7 @@ from waypost._protocol.commands import (
     SetRouting,
     cost_of,
 )
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check, validate_checks
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.features.checks.operations import validate_check_command
@@ -28,7 +29,6 @@ from waypost._server.features.overrides import validate_override
 from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import with_new_incarnation
-from waypost._server.registry.writes.validation import validate_sizes
 from waypost.errors import Invalid
 from waypost.model import validate_instance, validate_instance_id, validate_service, validate_why
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
@@ -90,7 +90,7 @@ def prepare_commands(
             commands[place] = _with_canonical_service(command)
             validate_instance_id(command.id)
             is_registering |= isinstance(command, SetHealth)
-        validate_sizes(catalog, (commands[place],))
+        validate_fields(commands[place])
     return is_registering
 
 

@@ -44,7 +44,6 @@ from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Princi
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport import peer_frames
@@ -446,7 +445,7 @@ class RequestHandler:
             self._node.settings.public_host if is_loopback(self._client_address) else "",
             self._features.traffic.interval_ms if hello.traffic else 0,
         )
-        self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
+        self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
 
     def _log_in(self, frame_id: int, text: str) -> None:
         """Exchange a JWT for a token, and keep the connection open until that token expires."""
@@ -559,7 +558,7 @@ class RequestHandler:
 
     def _drain(self, frame_id: int, drain: wire.Drain) -> None:
         service = validate_service(drain.service)
-        validate_sizes(self._node.catalog, [Deregister(service, drain.id, drain.incarnation)])
+        validate_fields(Deregister(service, drain.id, drain.incarnation))
         validate_instance_id(drain.id)
         self._require(wire.DRAIN, "drain", service)
         if not 0 <= drain.deadline_ms <= DRAIN_MS_MAX:

@@ -6,7 +6,6 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol import wire
-from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.health_checks import SEVERITIES, CheckState
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL
@@ -28,7 +27,7 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
     diagnostics = features.diagnostics
     match request.what:
         case "history":
-            return encode_history(await diagnostics.history(request))
+            return msgspec.json.encode(await diagnostics.history(request))
         case "at":
             return msgspec.json.encode(
                 await diagnostics.service_at(validate_service(request.service), request.time_ms)

@@ -131,7 +131,7 @@ class NativeWatch:
         self._send_rule(batch.revision)
         body = batch.encoded.get("native")
         if body is None:
-            body = wire.encode((batch.revision, list(map(wire.without_empty_end, batch.changes))))
+            body = wire.encode((batch.revision, batch.changes))
             batch.encoded["native"] = body
         self._connection.send(wire.CHANGES, self._id, body)
 

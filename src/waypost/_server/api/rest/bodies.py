@@ -29,7 +29,7 @@ from waypost._protocol.json_views import InstanceView
 from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
-from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost._server.runtime.chunking import Steps
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import (
@@ -156,7 +156,7 @@ Incarnation = Annotated[
     _documented(
         "The incarnation of the instance that the request applies to, or 0 for any.",
         minimum=0,
-        maximum=ASSIGNED_MAX,
+        maximum=INCARNATION_MAX,
     ),
 ]
 Why = Annotated[
@@ -768,9 +768,9 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
 def check_incarnation(incarnation: int) -> None:
     """Raise ``Invalid`` if the incarnation is out of range."""
-    if not 0 <= incarnation <= ASSIGNED_MAX:
+    if not 0 <= incarnation <= INCARNATION_MAX:
         raise Invalid(
-            f"The incarnation is {incarnation}, but must be between 0 and {ASSIGNED_MAX}. Use "
+            f"The incarnation is {incarnation}, but must be between 0 and {INCARNATION_MAX}. Use "
             "the value that the registration returned, or omit it.",
             field="incarnation",
         )

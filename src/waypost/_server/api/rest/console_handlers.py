@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
 from waypost._protocol.diagnostics import Failure
 from waypost._protocol.identities import grants_text
-from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
+from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
@@ -24,7 +24,7 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.api.rest.bodies import Done, Pairs
 from waypost._server.api.rest.call import Call
-from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
+from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.features.diagnostics.failures import failures_of
 from waypost._server.features.diagnostics.history import NOW_MS
@@ -183,7 +183,7 @@ async def overview(call: Call) -> Response:
     query = conditions_of(call, "any")
     limit, name = call.query.number("limit", 50), call.query.one("name")
     order = call.query.choice("order", ORDERS, "health")
-    return status_response(
+    return json_response(
         await call.features.diagnostics.overview(
             call.registry.status(),
             limit,
@@ -239,7 +239,7 @@ def _limit(call: Call) -> int:
 
 async def cluster(call: Call) -> Response:
     offset = call.query.number("offset")
-    return status_response(await call.features.diagnostics.cluster(offset, _limit(call)))
+    return json_response(await call.features.diagnostics.cluster(offset, _limit(call)))
 
 
 async def consensus(call: Call) -> Response:
@@ -364,5 +364,5 @@ async def audit(call: Call) -> Response:
         line for chunk in call.features.identities.audit(86_400_000) for line in chunk.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, offset + limit)
-    views = map(audit_line_view, islice(reversed(last), offset, None))
+    views = islice(reversed(last), offset, None)
     return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])

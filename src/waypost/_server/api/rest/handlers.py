@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.json_views import instance_view, status_json_view
+from waypost._protocol.json_views import instance_view
 from waypost._protocol.wire import Consistency, Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number
@@ -312,7 +312,7 @@ async def watch(call: Call) -> EventStream:
 
 async def status(call: Call) -> Response:
     """Return the status of this node."""
-    return status_response(call.registry.status())
+    return json_response(call.registry.status())
 
 
 async def snapshot(call: Call) -> BackupStream:
@@ -369,11 +369,6 @@ def conditions_of(call: Call, health: HealthFilter) -> Query:
 
 def json_response(response: msgspec.Struct, status: int = 200) -> Response:
     return BufferedResponse(status, _JSON, _encode(response))
-
-
-def status_response(value: msgspec.Struct) -> Response:
-    """Return a JSON response for a struct that is or contains a node status."""
-    return BufferedResponse(200, _JSON, status_json_view(_encode(value)))
 
 
 # Health checks

@@ -147,11 +147,6 @@ def _login_refusal(features: Features, request: Request) -> str:
             "Only the console on a node's own port can log in. For 'waypost ui', set $WAYPOST to "
             "a connection string with a valid token, and run it again."
         )
-    if not features.logins.are_supported:
-        return (
-            "Logging in requires cluster version 3. Run 'waypost cluster upgrade', or open the "
-            "console with 'waypost ui'."
-        )
     return ""
 
 

@@ -112,7 +112,7 @@ def document(operations: Iterable[Operation]) -> bytes:
         paths.setdefault(operation.path, {})[operation.method.lower()] = _operation_schema(
             operation, by_struct
         )
-    encoded = msgspec.json.encode(
+    return msgspec.json.encode(
         {
             "openapi": "3.1.0",
             "info": {
@@ -124,9 +124,6 @@ def document(operations: Iterable[Operation]) -> bytes:
             "components": {"schemas": components},
         }
     )
-    # The generated schemas use the native protocol's field name "trouble". HTTP responses rename
-    # this field to "unready_reason", so the document must do the same.
-    return encoded.replace(b'"trouble"', b'"unready_reason"')
 
 
 def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:

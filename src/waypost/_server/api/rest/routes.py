@@ -38,7 +38,7 @@ from waypost._server.api.rest.bodies import (
 from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
-from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost._server.features.diagnostics.operations import (
     ClusterReport,
     ConsensusReport,
@@ -57,7 +57,7 @@ _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
     "Only apply the request to this incarnation of the instance.",
-    {"type": "integer", "minimum": 0, "maximum": ASSIGNED_MAX},
+    {"type": "integer", "minimum": 0, "maximum": INCARNATION_MAX},
 )
 
 _CONDITIONS: Final = (

@@ -1,7 +1,7 @@
 """Store the recent changes to routing rules.
 
-These changes are not part of ``History``, whose format older releases must be able to read. A
-separate list also keeps a rollout visible while its instances change frequently.
+These changes are not part of ``History``, so that a rollout stays visible while its instances
+change frequently.
 """
 
 from collections import deque

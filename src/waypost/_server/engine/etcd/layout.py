@@ -47,7 +47,8 @@ BATCH_BYTES_MAX: Final = 1_400_000
 The limit leaves room for the rest of the transaction within etcd's default request limit of 1.5
 MiB.
 """
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""The version of the layout. Version 1 belongs to builds that were never released."""
 NO_MEMBER: Final = Peer("", "")
 """The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
 _T = TypeVar("_T")
@@ -108,10 +109,7 @@ def keys_of(root: str, cluster: str, epoch: Epoch) -> Keys:
     """Return the keys of an epoch."""
     # List the fields explicitly instead of encoding the structs. The digest is part of the key
     # prefix, so it must not change when a struct gains a field.
-    members = {
-        nid: (peer.name, peer.address, *([peer.key] if peer.key else []))
-        for nid, peer in epoch.members.items()
-    }
+    members = {nid: (peer.name, peer.address, peer.key) for nid, peer in epoch.members.items()}
     proposed = (epoch.number, epoch.engine, members, epoch.first_leader, epoch.settings)
     payload = msgspec.msgpack.encode(proposed)
     seal = msgspec.msgpack.encode((epoch.first - 1, epoch.seal_ballot, payload))

@@ -37,7 +37,7 @@ from waypost._server.engine.etcd.restores import (
 )
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
-from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
+from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, unsupported_format
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -73,10 +73,8 @@ async def find_epoch(
         if found.create_revision:
             current = decoded(found.value, Current, key)
             if current.format != FORMAT:
-                raise Invalid(
-                    f"The etcd key {key.decode()} was written by a newer version (format "
-                    f"{current.format}). Upgrade Waypost, or choose another prefix.",
-                    field="etcd-prefix",
+                raise unsupported_format(
+                    f"The registry under {root} in etcd", current.format, FORMAT
                 )
             epoch = decode_epoch(current.epoch)
             if accept_restored:
@@ -242,11 +240,7 @@ def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> Non
 def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
     """Raise an error if the stored log belongs to a different epoch."""
     if init.format != FORMAT:
-        raise Invalid(
-            f"The etcd log under {keys.prefix} was written by a newer version (format "
-            f"{init.format}). Upgrade Waypost to open it.",
-            field="etcd-prefix",
-        )
+        raise unsupported_format(f"The etcd log under {keys.prefix}", init.format, FORMAT)
     if init.s != epoch.first - 1 or init.seal_ballot != epoch.seal_ballot:
         raise CorruptData(
             f"The etcd log under {keys.prefix} continues from entry {init.s}, but this registry "

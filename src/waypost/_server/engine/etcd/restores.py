@@ -8,8 +8,8 @@ revision but resets the index and the term. Nodes therefore record the surplus a
 ``P/init``, where they become part of every backup.
 
 The first node that detects a restore overwrites the cluster id in ``P/init``, so that all other
-nodes refuse the log too, including those of older versions. Accepting the loss gives the registry a
-new id, because its revisions will be used again.
+nodes refuse the log too. Accepting the loss gives the registry a new id, because its revisions will
+be used again.
 """
 
 import contextlib

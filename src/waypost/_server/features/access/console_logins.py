@@ -16,7 +16,6 @@ import msgspec
 
 from waypost._protocol.commands import LogOut
 from waypost._protocol.identities import AuthMode
-from waypost._protocol.versions import V3
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import Revision
@@ -58,11 +57,6 @@ class Logins:
     def https_port(self) -> int:
         """The port on which other machines can log in, or 0 if there is none."""
         return self._registry.port_of("https")
-
-    @property
-    def are_supported(self) -> bool:
-        """True if the cluster version can record logouts."""
-        return self._node.catalog.version >= V3
 
     def begin(self, name: str, token_hash: bytes) -> str:
         """Return the text of a new session for a token of the identity ``name``."""

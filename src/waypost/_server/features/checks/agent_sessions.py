@@ -23,7 +23,6 @@ from waypost._protocol.health_checks import (
     cut_output,
     validate_node,
 )
-from waypost._protocol.versions import V3
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
@@ -72,11 +71,6 @@ class AgentOperations:
         if not report.digest:
             # The agent forgets the registrations that the response omits, so do not lag behind.
             await node.barrier()
-        if node.catalog.version < V3:
-            raise Rejected(
-                f"Agents need cluster version {V3}, but the cluster uses version "
-                f"{node.catalog.version}. Upgrade all nodes, then run 'waypost cluster upgrade'."
-            )
         session = self._require_free_name(report)
         is_alive = session is not None and session.status == "passing"
         if not is_alive:  # A machine that returns must not show its old results as current.

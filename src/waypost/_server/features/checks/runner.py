@@ -402,11 +402,8 @@ class CheckRunner:
         entry.probes.discard(this)
         if is_stand_in and (result.is_refused or result.is_forbidden):
             return
-        # The target's health is unknown in two cases. Either the probe was skipped because the
-        # node is busy, or the address is blocked and the check has no ``registered_from``.
-        # Older Waypost versions did not record that field.
-        is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
-        if is_unknown and entry.state.output and not entry.appears_by_s:
+        # A probe that was skipped because the node is busy reveals nothing about the target.
+        if result.is_busy and entry.state.output and not entry.appears_by_s:
             self._keep_status(entry, result)
             return
         if entry.is_mine and entry.state.check is check:

@@ -25,12 +25,7 @@ REPORT: Final = "report on itself"
 """The name of the peer call that returns a ``NodeReport``."""
 WAIT_S: Final = 0.3
 """The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
-Topic = Literal["state", "agreement", "dependencies", "calls"]
-DETAILS: Final = "details"
-"""The subject of a "state" report that includes ``NodeDetails``.
-
-It is not a topic of its own, because an older node rejects unknown topics but ignores this subject.
-"""
+Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
 _SYNCS_WITHIN_S: Final = 900
 """The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
 
@@ -53,7 +48,7 @@ class NodeDetails(msgspec.Struct, frozen=True):
 class NodeReport(msgspec.Struct, omit_defaults=True):
     name: str
     role: str
-    unready_reason: str = msgspec.field(name="trouble")
+    unready_reason: str
     round: int
     on_disk: int
     committed: int
@@ -86,7 +81,7 @@ class NodeReports:
 
     async def _own(self, topic: Topic, subject: str) -> NodeReport:
         node = self._node
-        details = await self._details() if (topic, subject) == ("state", DETAILS) else None
+        details = await self._details() if topic == "details" else None
         engine, status = node.engine, node.engine.member_status
         report = NodeReport(
             node.name,
@@ -99,9 +94,9 @@ class NodeReports:
             details=details,
         )
         match topic:
-            case "state":
+            case "state" | "details":
                 report.missing = missing_services(node)
-            case "agreement":
+            case "consensus":
                 report.events = [*engine.trace.events, *engine.trace.writes]
             case "dependencies":
                 report.dependencies = node.observers.consumers.dependencies()

@@ -26,7 +26,6 @@ from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
 from waypost._server.features.diagnostics.failures import FAILING, failures_of
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
 from waypost._server.features.diagnostics.node_reports import (
-    DETAILS,
     NodeDetails,
     NodeReport,
     NodeReports,
@@ -272,7 +271,7 @@ class Diagnostics:
     async def cluster(self, offset: int, limit: int) -> ClusterReport:
         """Return the details of every node, and one page of the agents."""
         require_request(wire.CLUSTER, "view the cluster")
-        reports = await self._reports.gather("state", DETAILS)
+        reports = await self._reports.gather("details")
         agents = await agents_of(self._node)
         return ClusterReport(
             self._members(reports),
@@ -284,7 +283,7 @@ class Diagnostics:
 
     async def consensus(self) -> ConsensusReport:
         require_request(wire.CLUSTER, "view consensus events")
-        reports = await self._reports.gather("agreement")
+        reports = await self._reports.gather("consensus")
         events = [event for report in reports for event in report.events]
         return ConsensusReport(
             self._members(reports), sorted(events, key=lambda event: event.time_ms)

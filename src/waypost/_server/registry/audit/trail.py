@@ -71,11 +71,6 @@ The limit keeps the lines of the log short.
 _ABOUT_CHARS_MAX: Final = 200
 """The maximum length of a subject. Subjects come from clients, so longer ones are truncated."""
 _encode_lines = msgspec.json.Encoder().encode_lines
-_STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "end-proofs"}
-"""A mapping from the current names of renamed commands to their original names.
-
-The audit log uses the original names, so that all Waypost versions write identical lines.
-"""
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
@@ -95,7 +90,7 @@ class _AccessRecord(msgspec.Struct, gc=False):
 
     time: str
     by: str
-    protocol: str = msgspec.field(name="door")
+    protocol: str
     address: str
     what: str
     count: int = 0
@@ -106,7 +101,7 @@ class _Line(msgspec.Struct, gc=False):
     time: str
     revision: Revision
     by: str
-    protocol: str = msgspec.field(name="door")
+    protocol: str
     address: str
     did: "list[_Registration | dict[str, Any]]"
 
@@ -374,8 +369,7 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
 
 @cache
 def _name_of(kind: type) -> str:
-    name = _WORDS.sub("-", kind.__name__).lower()
-    return _STORED_NAMES.get(name, name)
+    return _WORDS.sub("-", kind.__name__).lower()
 
 
 def _granted(grants: Grants) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from waypost._protocol.commands import (
     SetHealth,
     encode_part,
 )
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.overrides import refuse_undrain_in_maintenance
@@ -39,7 +40,7 @@ from waypost._protocol.wire import (
     NodeStatus,
     Outcomes,
 )
-from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
@@ -66,7 +67,6 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import (
@@ -279,7 +279,7 @@ class NodeRegistry:
         affected.
         """
         # No instance has this incarnation, so an id that was just registered again is not removed.
-        removals = (Deregister(*key, ASSIGNED_MAX) for key in keys)
+        removals = (Deregister(*key, INCARNATION_MAX) for key in keys)
         commands: list[Command] = [one async for one in cooperatively(removals) if is_allowed(one)]
         for start in range(0, len(commands), ITEMS_MAX):
             await self.write(commands[start : start + ITEMS_MAX])
@@ -418,7 +418,8 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     """Commit commands on behalf of a principal (see ``NodeRegistry.write``)."""
     if principal is not None:
         principal.require(commands)
-    validate_sizes(node.catalog, commands)
+    for command in commands:
+        validate_fields(command)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     request_id, done = node.awaited.expect()
     if principal is None:

@@ -36,7 +36,6 @@ import msgspec
 from waypost._protocol.commands import ReportSilence, SilenceStage
 from waypost._protocol.health_checks import CheckKey
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import V3
 from waypost._server.catalog.eviction import EVICTIONS_PERCENT
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
@@ -140,7 +139,7 @@ class EvictionPause:
     def overdue(self, subject: Subject, silent_ms: int, ttl_ms: int) -> None:
         """Report that a subject has been silent for most of its lease."""
         catalog = self._catalog()
-        if subject in self._silences or catalog.version < V3:
+        if subject in self._silences:
             return
         session = catalog.sessions.find(subject) if isinstance(subject, str) else None
         attachment = 0 if session is None else session.attachment

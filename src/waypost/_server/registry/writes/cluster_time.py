@@ -13,7 +13,6 @@ Session leases do not use cluster time, so an outage does not expire them.
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
 
 RECORD_EVERY_MS: Final = 3_600_000
@@ -81,14 +80,6 @@ class ClusterClock:
         if self._time is None or peer_ms > self._time.stamp(now_ns):
             self._time = ClusterTime(peer_ms, now_ns)
 
-    def role_changed(self, catalog: Catalog) -> None:
-        """Restart from the latest entry if other leaders may run an older version.
-
-        The time of such a leader can lag far behind, and a jump would expire its tokens early.
-        """
-        if catalog.version < V3:
-            self._time = None
-
     def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
         """Return True if the leader should write an entry now, only to record the time."""
         now_ms, wall_ms = self.stamp(catalog, now_ns), self._wall_ms()
@@ -103,7 +94,7 @@ class ClusterClock:
         )
         is_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
         is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
-        if catalog.version < V3 or is_repeated or not is_needed:
+        if is_repeated or not is_needed:
             return False
         invites = catalog.trust.invites.values()
         if catalog.identities.next_end_ms or any(

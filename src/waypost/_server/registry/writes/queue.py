@@ -13,8 +13,8 @@ Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._protocol.commands import Command, Origin, decode_part, version_needed
-from waypost._protocol.versions import NEWEST
+from waypost._protocol.commands import SINCE_VERSION, Command, Origin, decode_part
+from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
@@ -166,8 +166,6 @@ class WriteQueue:
             self.leader_nid = leader
             if not every_node_appends:
                 forwarding.leader_lost(but=leader)
-        if self.leads != led:
-            self.cluster_clock.role_changed(replica.catalog)
         if self.leads and forwarding.has_waiting:
             waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
             for item in waiting.items:
@@ -266,7 +264,7 @@ class WriteQueue:
 
 def _too_new(commands: Iterable[Command], version: int) -> Rejected | None:
     """Return an error if a command needs a higher cluster version, which older nodes may lack."""
-    needed = max(map(version_needed, commands), default=0)
+    needed = max((SINCE_VERSION.get(type(command), V1) for command in commands), default=V1)
     if needed <= version:
         return None
     return Rejected(

@@ -7,9 +7,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Attach
 from waypost._server.catalog.lock_sessions import session_of
-from waypost._server.registry.writes.errors import unwrap
 
 
 async def create(server: LocalServer, **fields: object) -> str:
@@ -198,25 +196,6 @@ async def test_unrenewed_session_ends_after_twice_its_ttl(
 
     assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
     await server.request(f"/v1/session/renew/{one}", 404, method="PUT")
-
-
-async def test_renewal_restores_the_full_lease_of_a_session(
-    server: LocalServer,
-) -> None:
-    one, node = await create(server, TTL="10s"), server.node
-    done = await server.registry.write([Attach(session_of(one), node.name, 10_000, 10_000)])
-    node.own_session(session_of(one), unwrap(done.outcomes[0]), 10_000, 10_000, None)
-
-    await server.request(f"/v1/session/renew/{one}", method="PUT")
-
-    session, lease = (
-        node.catalog.sessions.find(session_of(one)),
-        node.sessions.find(session_of(one)),
-    )
-    assert session is not None
-    assert lease is not None
-    assert session.ttl_ms == lease.ttl_ns // 1_000_000 == 20_000
-    assert await info(server, one)
 
 
 async def test_renewal_saves_an_expiring_session(

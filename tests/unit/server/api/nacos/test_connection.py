@@ -100,7 +100,7 @@ def test_grpc_port_in_use_is_a_warning():
         socket.create_server(("127.0.0.1", port + 1000)),
         server_in_thread(http_port=port) as thread,
     ):
-        (warning,) = thread.server.registry.status().warnings
+        (warning,) = [each.message for each in thread.server.registry.status().problems]
     assert f"port {port + 1000} is not available" in warning
 
 

@@ -88,12 +88,13 @@ async def test_remote_plaintext_request_is_refused_despite_its_token(
             assert (await plain.get("/metrics", headers=unknown)).status_code == 403
 
         assert (await over_tls.get("/metrics", headers=BEARER)).status_code == 200
-        (warning,) = (await over_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
+        (problem,) = (await over_tls.get("/api/v1/status", headers=BEARER)).json()["problems"]
+        warning = problem["message"]
         assert f"'ann' was sent in plaintext by {address}" in warning
         assert ADMIN_TOKEN not in warning
         new = sha256_of(token_of(b"n" * 32))
         await server.features.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
-        await wait_until(lambda: not server.registry.status().warnings, "the warning is gone")
+        await wait_until(lambda: not server.registry.status().problems, "the warning is gone")
 
 
 async def test_certificate_renewal_interrupts_no_request_or_stream(

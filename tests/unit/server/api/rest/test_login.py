@@ -9,9 +9,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
-from waypost._protocol.commands import LogOut, PutIdentity, version_needed
-from waypost._protocol.identities import Grants, sha256_of
-from waypost._protocol.versions import V2, V3
+from waypost._protocol.identities import sha256_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.features.access import console_logins as logins
@@ -126,7 +124,7 @@ def test_logouts_are_bounded_without_reviving_a_session() -> None:
     assert [*table.logouts] == ["bob"]
 
 
-async def test_login_needs_https_and_cluster_version_3_and_is_logged(server: LocalServer) -> None:
+async def test_login_needs_https_and_is_logged(server: LocalServer) -> None:
     token = await allow(server, "vic", viewer=True)
     session = await log_in(server, token)
     assert "<script" in (await server.request("/", headers=REMOTE)).text
@@ -144,11 +142,6 @@ async def test_login_needs_https_and_cluster_version_3_and_is_logged(server: Loc
     assert "console-log-in-failed" in seen
     assert "192.0.2.7: denied" in seen
     assert token not in seen
-
-    assert version_needed(LogOut("vic", 1, 1)) == V3
-    assert version_needed(PutIdentity("vic", Grants(viewer=True), b"")) == V3
-    server.node.catalog.version = V2
-    assert not await attempt(server, token, 409, CONSOLE)
 
 
 async def test_browser_gets_a_page_instead_of_a_problem_document(server: LocalServer) -> None:

@@ -412,12 +412,9 @@ async def test_critical_check_is_probed_when_registered_again(harness: RunnerHar
     assert len(target.requests_s) == 2
 
 
-async def test_forbidden_check_without_an_origin_keeps_its_status(harness: RunnerHarness) -> None:
+async def test_check_of_a_forbidden_address_is_critical(harness: RunnerHarness) -> None:
     target = await harness.passing_target(interval_ms=1_000)
     harness.dialer.allowed = AllowedAddresses(own_host="10.0.0.1")
-    probed = harness.runner.probed
-    await wait_until(lambda: harness.runner.probed >= probed + 3, "three probes were skipped")
-    assert (harness.record().health, len(target.requests_s)) == ("passing", 1)
 
     await harness.put(target.check(interval_ms=1_000, registered_from="127.0.0.7"))
     await harness.wait_for_health("critical")

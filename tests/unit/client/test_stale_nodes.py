@@ -38,6 +38,8 @@ def serve(node: ScriptedNode, cluster: str, revision: int, port: int, age_ms: in
         1,
         0,
         [],
+        1,
+        [],
         age_ms=age_ms,
     )
 
