@@ -3,18 +3,16 @@
 python -m tests.system.procedures.one_machine PAGE DIRECTORY
 """
 
-import contextlib
+import math
 import os
 import re
-import signal
-import subprocess
 import sys
 from pathlib import Path
 
-from tests.system.procedures.machines import blocks
+from tests.support.processes import run_process
+from tests.system.procedures.guides import blocks
 
 HEADING = "Try it on one machine"
-TIMEOUT_S = 200
 
 
 def script_of(page: str) -> str:
@@ -26,19 +24,21 @@ def script_of(page: str) -> str:
 
 
 def main(page: str, directory: str) -> int:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     environment = {key: value for key, value in os.environ.items() if "WAYPOST" not in key} | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "TMPDIR": directory,
         "XDG_CACHE_HOME": directory,
     }
     command = ["bash", "-e", "-o", "pipefail", "-c", script_of(page)]
-    with subprocess.Popen(command, cwd=directory, env=environment, process_group=0) as shell:
-        try:
-            return shell.wait(TIMEOUT_S)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
+    return run_process(
+        command,
+        cwd=directory,
+        env=environment,
+        own_group=True,
+        stdout=None,
+        stderr=None,
+        timeout_s=math.inf,
+    ).code
 
 
 if __name__ == "__main__":

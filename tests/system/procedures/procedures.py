@@ -21,11 +21,11 @@ from collections.abc import Callable
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from tests.system.cli.programs import WAYPOST, Terminal
-from tests.system.docs.runner import ROOT
-from tests.system.procedures.machines import DATA_DIR, Machines, blocks, commands, until
+from tests.support.paths import ROOT
+from tests.support.waiting import poll_until
+from tests.system.procedures.guides import DATA_DIR, GuideMachines, blocks, commands
 
-Procedure = Callable[[Machines], None]
+Procedure = Callable[[GuideMachines], None]
 SCENARIOS: dict[str, list[Procedure]] = {
     "interactive": [],
     "scripted": [],
@@ -41,33 +41,33 @@ def procedure(scenario: str, *headings: str) -> Callable[[Procedure], None]:
     return SCENARIOS[scenario].append
 
 
-def join(m: Machines, name: str, *more: str, through: str = "a") -> None:
+def join(m: GuideMachines, name: str, *more: str, through: str = "a") -> None:
     """Start a node with a fresh invite."""
     invite, serve = commands("Replace a failed machine")
     line = m.run(through, invite.removesuffix(" a"), name).out.strip()
     m.serve(name, serve, "--host", m.hosts[name], "--join", line, *more)
 
 
-def has_learner(m: Machines, name: str) -> bool:
+def has_learner(m: GuideMachines, name: str) -> bool:
     return (name, "learner") in [(each["name"], each["role"]) for each in m.cluster("a")["members"]]
 
 
-def give_access(m: Machines) -> None:
+def give_access(m: GuideMachines) -> None:
     allow, _ = commands("Register a service with a token")
-    m.until_healthy()
+    m.wait_for_health()
     m.service = m.run("b", allow).out.strip()
     m.admin = m.call("a", "allow", "ann", "--admin").out.strip()
     m.register("first")
 
 
-def curl(m: Machines, *arguments: str) -> str:
+def curl(m: GuideMachines, *arguments: str) -> str:
     token = m.admin.removeprefix("WAYPOST=").partition("@")[0]
     Path("ca.pem").write_text(m.run("a", "waypost ca").out)
     access = ["--noproxy", "*", "--cacert", "ca.pem", "-H", f"Authorization: Bearer {token}"]
     return subprocess.check_output(["curl", *access, *arguments], text=True)
 
 
-def run_curl(m: Machines, command: str) -> str:
+def run_curl(m: GuideMachines, command: str) -> str:
     """Run a documented curl command with the admin's token."""
     Path("ca.pem").write_text(m.run("a", "waypost ca").out)
     token = m.admin.removeprefix("WAYPOST=").partition("@")[0]
@@ -76,64 +76,66 @@ def run_curl(m: Machines, command: str) -> str:
     return subprocess.check_output(["sh", "-c", script], env=environment, text=True)
 
 
-def restore_first_node(m: Machines) -> None:
+def restore_first_node(m: GuideMachines) -> None:
     """Restore backup.snap on the machine a, whose node is stopped, and start the node."""
     restore, *_ = commands("Restore")
     m.run("a", restore)
     m.start("a")
-    m.until_healthy("a")
+    m.wait_for_health("a")
 
 
-def recover(m: Machines, survivor: str) -> None:
+def recover(m: GuideMachines, survivor: str) -> None:
     (command,) = commands("Recover from permanent quorum loss")
     m.kill(survivor)
     preview = m.arguments(survivor, command)
     assert m.call(survivor, *preview).code == 5
     assert m.call(survivor, *preview, "--accept-data-loss").json["members"] == [survivor]
     m.start(survivor)
-    m.until_healthy(survivor)
+    m.wait_for_health(survivor)
 
 
 # A cluster that was started with invites
 
 
 @procedure("interactive", "Start a cluster with invites")
-def start_interactively(m: Machines) -> None:
+def start_interactively(m: GuideMachines) -> None:
     first, other = commands("Start a cluster with invites")
     m.started_with["a"] = m.arguments("a", first)
-    terminal = Terminal([*m.network.at("a"), *WAYPOST, *m.started_with["a"]], m.world.env)
-    m.callback(terminal.end)
-    terminal.wait_for("Press Ctrl-C to stop.")
-    printed = re.findall(r"waypost serve .*", terminal.shown)
+    terminal = m.terminal("a", *m.started_with["a"])
+    terminal.wait_for_stdout("Press Ctrl-C to stop.")
+    printed = re.findall(r"waypost serve .*", terminal.out)
     for name, line in zip("bc", printed, strict=True):
         m.serve(name, other, "--host", m.hosts[name], "--join", shlex.split(line)[-1])
     give_access(m)
-    assert m.world.run("services", server=m.hosts["a"]).code == 4
+    assert m.cli.run("services", server=m.hosts["a"]).code == 4
     terminal.type("\x03")
-    assert terminal.finish().code == 0
+    assert terminal.wait().code == 0
     m.start("a")
     m.require_intact()
 
 
 @procedure("interactive", "Add or remove a node")
-def change_members(m: Machines) -> None:
+def change_members(m: GuideMachines) -> None:
     invite, serve, transfer, remove, switch = commands("Add or remove a node")
     m.serve("d", serve, "--join", m.run("c", invite).out.strip(), "--learner")
-    until(lambda: has_learner(m, "d"))
-    until(lambda: m.run("b", "waypost cluster add d", code=None).code == 0)
+    poll_until(lambda: has_learner(m, "d"), "d is a learner")
+    poll_until(lambda: m.run("b", "waypost cluster add d", code=None).code == 0, "d is added")
     assert re.search('"name":"d"[^}]*"votes":true', m.run("b", "waypost cluster status").out)
 
     assert m.run("c", transfer).json["leader"] == "b"
     m.run("c", remove)
     # The members may reject the removed node before it has seen the new epoch become operational.
-    until(lambda: re.search("safe to stop|Stop this node and erase", m.log("d")) is not None)
+    poll_until(
+        lambda: re.search("safe to stop|Stop this node and erase", m.log("d")) is not None,
+        "d reports its removal",
+    )
     m.lose("d")
     assert m.run("c", switch).json["engine"] == "paxos"
     m.require_intact()
 
 
 @procedure("interactive", "Replace a failed machine")
-def replace_machines(m: Machines) -> None:
+def replace_machines(m: GuideMachines) -> None:
     m.lose("a")
     for _ in range(2):
         m.start("a")
@@ -153,7 +155,7 @@ def replace_machines(m: Machines) -> None:
 
 
 @procedure("interactive", "Change the addresses of members")
-def move_all_machines(m: Machines) -> None:
+def move_all_machines(m: GuideMachines) -> None:
     first, other = commands("Change the addresses of members")
     m.kill(*"abc")
     for number, name in enumerate("abc", 11):
@@ -164,9 +166,9 @@ def move_all_machines(m: Machines) -> None:
 
 
 @procedure("interactive", "Recover from permanent quorum loss")
-def recover_from_one_disk(m: Machines) -> None:
+def recover_from_one_disk(m: GuideMachines) -> None:
     m.lose("a", "b")
-    until(lambda: "NoQuorum" in m.problems("c"))
+    poll_until(lambda: "NoQuorum" in m.problems("c"), "c reports NoQuorum")
     m.run("c", "waypost snapshot save", "stale.snap", "--stale")
     m.start("a")
     assert m.failure("a")[0] == 64
@@ -179,7 +181,7 @@ def recover_from_one_disk(m: Machines) -> None:
 
 
 @procedure("interactive", "Back up", "Restore")
-def back_up_and_restore(m: Machines) -> None:
+def back_up_and_restore(m: GuideMachines) -> None:
     save, inspect, download = commands("Back up")
     first, _ = commands("Start a cluster with invites")
     m.admin = m.call("a", "allow", "bob", "--admin").out.strip()
@@ -193,7 +195,7 @@ def back_up_and_restore(m: Machines) -> None:
     m.started_with["a"] = m.arguments("a", first, "--host", m.hosts["a"])
     restore_first_node(m)
     join(m, "b")
-    m.until_healthy("ab")
+    m.wait_for_health("ab")
     m.lose("c")
     join(m, "c")
     m.require_intact()
@@ -203,7 +205,7 @@ def back_up_and_restore(m: Machines) -> None:
 
 
 @procedure("scripted", "Start a cluster")
-def start_from_script(m: Machines) -> None:
+def start_from_script(m: GuideMachines) -> None:
     secret, serve, members, status = commands("Start a cluster")
     Path("waypost.secret").write_text(m.run("a", secret).out)
     for name in "abc":
@@ -215,7 +217,7 @@ def start_from_script(m: Machines) -> None:
 
 
 @procedure("scripted", "Find the problem")
-def inspect_cluster(m: Machines) -> None:
+def inspect_cluster(m: GuideMachines) -> None:
     status, members, doctor = commands("Find the problem")
     m.run("a", status)
     m.run("a", members)
@@ -232,7 +234,7 @@ def inspect_cluster(m: Machines) -> None:
 
 
 @procedure("scripted", "Scrape the metrics")
-def scrape_metrics(m: Machines) -> None:
+def scrape_metrics(m: GuideMachines) -> None:
     allow, ca = commands("Scrape the metrics")
     deployed = (ROOT / "deploy/prometheus.yml").read_text()
     assert blocks("Scrape the metrics", "yaml") == re.sub(r"(?m)^ *#.*\n", "", deployed)
@@ -245,25 +247,25 @@ def scrape_metrics(m: Machines) -> None:
 
 
 @procedure("scripted", "Give services access", "Clients without a token", "HTTPS", "Audit log")
-def control_access(m: Machines) -> None:
+def control_access(m: GuideMachines) -> None:
     _, *by_admin = commands("Give services access")
     for command in by_admin:
         if "orders" not in command:  # The other procedures need the service's original token.
             m.run("d", command, server=m.admin)
     (allow_anyone,) = commands("Clients without a token")
     without_token = m.run("a", allow_anyone).json["registry"]
-    assert m.world.run("resolve", "web", server=without_token).code == 1
-    assert m.world.run("resolve", "orders", server=without_token).code == 4
+    assert m.cli.run("resolve", "web", server=without_token).code == 1
+    assert m.cli.run("resolve", "orders", server=without_token).code == 4
     _, list_services = commands("HTTPS")
     assert "orders" in run_curl(m, list_services)
-    writes, seen, compare = commands("Audit log")
+    writes, access_log, compare = commands("Audit log")
     assert "ci" in m.run("a", writes).out
-    m.run("a", seen)
+    m.run("a", access_log)
     m.run("a", compare)
 
 
 @procedure("scripted", "Take an instance out of use", "WaypostServiceDown", "WaypostLeasesExpiring")
-def drain_instance(m: Machines) -> None:
+def drain_instance(m: GuideMachines) -> None:
     register, drain, undrain, deregister = commands("Take an instance out of use")
     m.run("a", register, server=m.admin)
     m.run("b", drain)
@@ -278,7 +280,7 @@ def drain_instance(m: Machines) -> None:
 
 
 @procedure("scripted", "Put an instance into maintenance")
-def maintain_instance(m: Machines) -> None:
+def maintain_instance(m: GuideMachines) -> None:
     *_, deregister = commands("Take an instance out of use")
     register, begin, show, end = commands("Put an instance into maintenance")
     m.run("a", register, server=m.admin)
@@ -293,25 +295,30 @@ def maintain_instance(m: Machines) -> None:
 
 
 @procedure("scripted", "Register a service with a token", "Run a program under `waypost register`")
-def wrap_program(m: Machines) -> None:
+def wrap_program(m: GuideMachines) -> None:
     _, command = commands("Register a service with a token")
     (pattern,) = commands("Run a program under `waypost register`")
     assert command.startswith(pattern.removesuffix("CMD"))
     arguments = [sys.executable if w == "python3" else w for w in m.arguments("d", command)]
-    on_d = [*m.network.at("d"), *WAYPOST]
-    with m.world.running(*arguments, server=m.service, command=on_d) as wrapper:
-        until(lambda: m.hosts["d"] in m.call("a", "resolve", "orders").out)
+    with m.launch("d", *arguments, server=m.service) as wrapper:
+        poll_until(
+            lambda: m.hosts["d"] in m.call("a", "resolve", "orders").out,
+            "the program is registered",
+        )
         assert wrapper.stop().code == 128 + signal.SIGTERM
-    until(lambda: m.hosts["d"] not in m.call("a", "resolve", "orders").out)
+    poll_until(
+        lambda: m.hosts["d"] not in m.call("a", "resolve", "orders").out,
+        "the program is deregistered",
+    )
 
 
 @procedure("scripted", "Leader failure", "WaypostMemberDown", "WaypostSlowDisk")
-def restart_leader_on_another_disk(m: Machines) -> None:
+def restart_leader_on_another_disk(m: GuideMachines) -> None:
     leader = m.cluster("a")["leader"]
     other = "b" if leader == "a" else "a"
     m.kill(leader)
     m.register("meanwhile", other)
-    until(lambda: "MemberDown" in m.problems(other))
+    poll_until(lambda: "MemberDown" in m.problems(other), f"{other} reports MemberDown")
     Path(leader).rename("old-disk")
     subprocess.run(["cp", "-a", "old-disk", leader], check=True)
     m.start(leader)
@@ -319,10 +326,10 @@ def restart_leader_on_another_disk(m: Machines) -> None:
 
 
 @procedure("scripted", "WaypostNoQuorum")
-def repair_network(m: Machines) -> None:
+def repair_network(m: GuideMachines) -> None:
     m.kill("c")
     m.network.unplug("b")
-    until(lambda: "NoQuorum" in m.problems("a"))
+    poll_until(lambda: "NoQuorum" in m.problems("a"), "a reports NoQuorum")
     assert "NoQuorum" in m.run("a", "waypost top", code=None).out
     findings = m.run("a", "waypost doctor", code=5).json["findings"]
     assert {"member b", "member c"} <= {f["check"] for f in findings if f["state"] == "bad"}
@@ -332,7 +339,7 @@ def repair_network(m: Machines) -> None:
 
 
 @procedure("scripted", "Full disks", "WaypostDiskFull")
-def free_disk_space(m: Machines) -> None:
+def free_disk_space(m: GuideMachines) -> None:
     m.kill("c")
     Path("c").rename("large-disk")
     Path("small-disk").mkdir()
@@ -340,27 +347,27 @@ def free_disk_space(m: Machines) -> None:
     subprocess.run(["cp", "-a", "large-disk", "small-disk/c"], check=True)
     Path("c").symlink_to("small-disk/c")
     m.start("c")
-    m.until_healthy()
+    m.wait_for_health()
     free = shutil.disk_usage("small-disk").free
     subprocess.run(["fallocate", "-l", str(free), "small-disk/old-backup"], check=True)
     Path("value").write_bytes(os.urandom(400_000))
     put = ("-sS", "-T", "value", *[f"https://{m.hosts['a']}:8501/v1/kv/k"])
-    until(lambda: curl(m, *put) and "DiskFull" in m.problems("c"))
+    poll_until(lambda: curl(m, *put) and "DiskFull" in m.problems("c"), "c reports DiskFull")
 
     Path("small-disk/old-backup").unlink()
     m.require_intact()
 
 
 @procedure("scripted", "WaypostCredentialEnding")
-def renew_token(m: Machines) -> None:
+def renew_token(m: GuideMachines) -> None:
     m.call("a", "allow", "ci", "--expires", "1h")
-    until(lambda: "CredentialEnding" in m.problems("a"))
+    poll_until(lambda: "CredentialEnding" in m.problems("a"), "a reports CredentialEnding")
     renewed = m.run("a", "waypost rotate NAME", "ci").out.strip()
-    assert m.world.run("resolve", "orders", server=renewed).code == 0
+    assert m.cli.run("resolve", "orders", server=renewed).code == 0
 
 
 @procedure("scripted")
-def replace_with_same_command_at_new_addresses(m: Machines) -> None:
+def replace_with_same_command_at_new_addresses(m: GuideMachines) -> None:
     m.kill(*"abc")
     m.lose("a")
     for name, number in zip("abc", (2, 3, 1), strict=True):
@@ -368,18 +375,21 @@ def replace_with_same_command_at_new_addresses(m: Machines) -> None:
     members = ",".join(f"{name}={m.hosts[name]}:8300" for name in "abc")
     for name in "abc":
         m.started_with[name] += ["--cluster", members]
-        subprocess.run([*m.network.at(name), "ip", "neigh", "flush", "all"], check=True)
-    subprocess.run(["ip", "neigh", "flush", "all"], check=True)
+        m.network.ip(name, "neigh flush all")
+    m.network.ip(None, "neigh flush all")
     m.start(*"abc")
     m.require_intact()
 
 
 @procedure("scripted")
-def recover_after_two_replacements_found_no_quorum(m: Machines) -> None:
+def recover_after_two_replacements_found_no_quorum(m: GuideMachines) -> None:
     m.lose("a", "b")
     m.start("a", "b")
-    until(lambda: all("Following it as a learner" in m.log(name) for name in "ab"))
-    until(lambda: "NoQuorum" in m.problems("c"))
+    poll_until(
+        lambda: all("Following it as a learner" in m.log(name) for name in "ab"),
+        "a and b are learners",
+    )
+    poll_until(lambda: "NoQuorum" in m.problems("c"), "c reports NoQuorum")
     m.lose("a", "b")
     recover(m, "c")
     m.start("a", "b")
@@ -387,14 +397,16 @@ def recover_after_two_replacements_found_no_quorum(m: Machines) -> None:
 
 
 @procedure("scripted", "Rotate the cluster secret", "WaypostInsecureAccess")
-def rotate_secret_and_replace_under_another_name(m: Machines) -> None:
+def rotate_secret_and_replace_under_another_name(m: GuideMachines) -> None:
     start, finish = commands("Rotate the cluster secret")
     m.run("a", start)
     m.register("during-rotation")
     m.lose("c")
     join(m, "e", "--learner")
-    until(lambda: has_learner(m, "e"))
-    until(lambda: m.run("b", "waypost cluster replace c e", code=None).code == 0)
+    poll_until(lambda: has_learner(m, "e"), "e is a learner")
+    poll_until(
+        lambda: m.run("b", "waypost cluster replace c e", code=None).code == 0, "e replaces c"
+    )
     m.run("a", finish)
     m.service = m.call("a", "rotate", "orders").out.strip()
     m.kill("b")
@@ -402,14 +414,14 @@ def rotate_secret_and_replace_under_another_name(m: Machines) -> None:
     m.start("b")  # Its --secret-file and --cluster are now outdated.
     m.require_intact("abe")
     assert "--cluster lists a, b, c" in m.log("b")
-    until(lambda: "Ignoring --engine" in m.log("b"))
+    poll_until(lambda: "Ignoring --engine" in m.log("b"), "b warns about --engine")
 
 
 # Procedures that restart every node
 
 
 @procedure("upkeep", "Secure a running registry")
-def secure_open_cluster(m: Machines) -> None:
+def secure_open_cluster(m: GuideMachines) -> None:
     _, serve, *_ = commands("Start a cluster")
     secure, allow, enforce = commands("Secure a running registry")
     for name in "abc":
@@ -418,35 +430,34 @@ def secure_open_cluster(m: Machines) -> None:
             w for w in arguments if w not in ("--secret-file", "waypost.secret")
         ]
         m.start(name)
-    m.until_healthy()
+    m.wait_for_health()
     m.run("a", secure)
     m.service = m.run("a", allow).out.strip()
     m.run("a", enforce)
     m.register("first")
-    assert m.world.run("services", server=m.hosts["a"]).code == 4
+    assert m.cli.run("services", server=m.hosts["a"]).code == 4
     shutil.copy("a/keys/cluster-secret", "waypost.secret")
     for name in "abc":
         m.started_with[name] = m.arguments(name, serve, "--name", name)
 
 
 @procedure("upkeep", "Upgrade the nodes")
-def restart_nodes_in_turn(m: Machines) -> None:
+def restart_nodes_in_turn(m: GuideMachines) -> None:
     members, save, members_again, status, upgrade = commands("Upgrade the nodes")
     m.run("a", members)
     m.run("a", save)
     for name, other in zip("abc", "bca", strict=True):
-        m.processes[name].terminate()
-        assert m.processes[name].wait(40) == 0
+        assert m.processes[name].stop().code == 0
         m.register(f"without-{name}", other)
         m.start(name)
-        m.until_healthy()
+        m.wait_for_health()
         m.run(name, members_again)
     assert len(m.run("a", status).json["builds"]) == 3
     m.run("a", upgrade)
 
 
 @procedure("upkeep", "Restore")
-def restore_with_the_usual_commands(m: Machines) -> None:
+def restore_with_the_usual_commands(m: GuideMachines) -> None:
     save, *_ = commands("Back up")
     _, members, services = commands("Restore")
     m.run("b", save)
@@ -462,7 +473,7 @@ def restore_with_the_usual_commands(m: Machines) -> None:
 
 
 @procedure("upkeep", "Run under systemd", "Schedule backups")
-def run_command_of_systemd_unit(m: Machines) -> None:
+def run_command_of_systemd_unit(m: GuideMachines) -> None:
     config = (ROOT / "deploy/waypost.toml").read_text()
     assert tomllib.loads(blocks("Run under systemd", "toml")) == tomllib.loads(config)
     assert all((ROOT / f).exists() for f in re.findall(r"deploy/\S+", blocks("Run under systemd")))
@@ -475,10 +486,10 @@ def run_command_of_systemd_unit(m: Machines) -> None:
     m.started_with["a"] = ["serve", "--config", "unit.toml"]
     m.start("a")
     m.require_intact()
-    until(lambda: any(Path("/var/lib/waypost/backups").glob("*.snap")))
+    poll_until(lambda: any(Path("/var/lib/waypost/backups").glob("*.snap")), "a backup exists")
 
     # The unit's node runs as another user, so root has no link to its data directory.
-    network = Path(m.network.at("a")[1].removeprefix("--net=")).stat().st_ino
+    network = m.network.namespace("a").stat().st_ino
     Path(f"/tmp/waypost-{os.geteuid()}/{network}-{m.hosts['a']}").unlink()
     assert m.run("a", "waypost status").json["node"] == "a"
 
@@ -490,7 +501,7 @@ SCENARIOS["alerts"].append(SCENARIOS["scripted"][0])
 
 
 @procedure("alerts", "WaypostEvictionPaused")
-def restore_route_of_providers(m: Machines) -> None:
+def restore_route_of_providers(m: GuideMachines) -> None:
     def suspects() -> dict[str, bool]:
         instances = m.call("a", "resolve", "orders", "--health", "any").json["instances"]
         return {each["id"]: each["suspect"] for each in instances if each["id"] in providers}
@@ -501,36 +512,44 @@ def restore_route_of_providers(m: Machines) -> None:
     def is_paused() -> list[bool]:
         return ["EvictionPaused" in m.problems(name) for name in "abc"]
 
-    on_d, providers = [*m.network.at("d"), *WAYPOST], ("p1", "p2", "p3")
+    providers = "p1", "p2", "p3"
     with contextlib.ExitStack() as stack:
         for name in providers:
             options = ("--id", name, "--host", m.hosts["d"], "--port", "80", "--ttl", "3")
-            stack.enter_context(
-                m.world.running("register", "orders", *options, server=m.service, command=on_d)
-            )
-        until(lambda: len(suspects()) == len(providers))
+            stack.enter_context(m.launch("d", "register", "orders", *options, server=m.service))
+        poll_until(lambda: len(suspects()) == len(providers), "the providers are registered")
         m.network.unplug("d")
-        until(lambda: all(is_paused()))
+        poll_until(lambda: all(is_paused()), "all nodes pause eviction")
         assert re.search(r"at most \d+ more seconds", m.run("b", "waypost status", code=5).out)
-        until(lambda: history().count("eviction is paused") >= len(providers))
-        until(lambda: suspects() == dict.fromkeys(providers, True))
+        poll_until(
+            lambda: history().count("eviction is paused") >= len(providers),
+            "the history records the pause",
+        )
+        poll_until(
+            lambda: suspects() == dict.fromkeys(providers, True), "all providers are suspects"
+        )
 
         m.network.plug("d")
-        until(lambda: not any(is_paused()))
-        until(lambda: suspects() == dict.fromkeys(providers, False))
+        poll_until(lambda: not any(is_paused()), "no node pauses eviction")
+        poll_until(
+            lambda: suspects() == dict.fromkeys(providers, False), "no provider is a suspect"
+        )
         assert '"down"' not in history()
 
         m.network.unplug("d")  # This time, the machine is gone for good.
-        until(lambda: all(is_paused()) and suspects() == dict.fromkeys(providers, True))
+        poll_until(
+            lambda: all(is_paused()) and suspects() == dict.fromkeys(providers, True),
+            "eviction is paused for all providers",
+        )
     for name in providers:
         assert m.call("b", "deregister", "orders", name).code == 0
-    until(lambda: not any(is_paused()))
+    poll_until(lambda: not any(is_paused()), "no node pauses eviction")
     assert not suspects()
     m.network.plug("d")
 
 
 @procedure("alerts", "WaypostCredentialEnding")
-def replace_certificate(m: Machines) -> None:
+def replace_certificate(m: GuideMachines) -> None:
     def issue(name: str, days: int) -> None:
         command = (
             f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days {days} "
@@ -551,24 +570,32 @@ def replace_certificate(m: Machines) -> None:
     m.kill("c")
     m.started_with["c"] += ["--tls-cert", "tls.crt", "--tls-key", "tls.key"]
     m.start("c")
-    m.until_healthy()
-    until(lambda: "--tls-cert" in m.run("c", "waypost status", code=None).out)
+    m.wait_for_health()
+    poll_until(
+        lambda: "--tls-cert" in m.run("c", "waypost status", code=None).out,
+        "c warns about the certificate",
+    )
 
     shutil.copy("new.crt", "tls.crt")
-    until(lambda: "does not match" in m.run("c", "waypost status", code=None).out)
+    poll_until(
+        lambda: "does not match" in m.run("c", "waypost status", code=None).out,
+        "c reports the mismatched key",
+    )
     assert presents("old")
     shutil.copy("new.key", "tls.key")
-    until(lambda: "CredentialEnding" not in m.problems("c"))
+    poll_until(
+        lambda: "CredentialEnding" not in m.problems("c"), "c has loaded the new certificate"
+    )
     assert presents("new")
     m.require_intact()
 
 
 @procedure("alerts", "WaypostFewFilesLeft")
-def raise_file_limit(m: Machines) -> None:
+def raise_file_limit(m: GuideMachines) -> None:
     def restart_with(limit: int) -> None:
         m.kill("b")
         m.start("b", wrapper=("prlimit", f"--nofile={limit}"))
-        m.until_healthy()
+        m.wait_for_health()
 
     def connect_clients(stack: contextlib.ExitStack) -> None:
         """Open connections with a token, because a node keeps only a few anonymous ones."""
@@ -595,7 +622,7 @@ def raise_file_limit(m: Machines) -> None:
 
 
 def main(scenario: str, directory: str) -> None:
-    with Machines(Path(directory)) as m:
+    with GuideMachines(Path(directory)) as m:
         for step in SCENARIOS[scenario]:
             began = time.monotonic()
             try:

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.docs.runner import ROOT
-from tests.system.procedures.machines import GUIDES, commands, sections
+from tests.support.namespaces import run_in_namespace
+from tests.support.paths import ROOT
+from tests.system.procedures.guides import GUIDES, commands, sections
 from tests.system.procedures.one_machine import HEADING
 from tests.system.procedures.procedures import SCENARIOS, TESTED
-from tests.system.processes.namespaces import enter
 
 OVERVIEWS = {
     "Change a running cluster",
@@ -46,19 +46,19 @@ TRIALS = {
     [pytest.param(name, marks=[pytest.mark.prove] * (name in SLOW)) for name in SCENARIOS],
 )
 def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> None:
-    done = enter("tests.system.procedures.procedures", [scenario, str(tmp_path)])
-    print(done.stdout)
-    assert done.returncode == 0
+    result = run_in_namespace("tests.system.procedures.procedures", scenario, tmp_path)
+    print(result.out)
+    assert result.code == 0
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", TRIALS)
 def test_guide_works_on_one_machine(page: str, tmp_path: Path) -> None:
-    done = enter("tests.system.procedures.one_machine", [page, str(tmp_path)])
-    print(done.stdout)
+    result = run_in_namespace("tests.system.procedures.one_machine", page, tmp_path)
+    print(result.out)
 
-    assert done.returncode == 0
-    *_, resolved = (line for line in done.stdout.splitlines() if '"instances":[' in line)
+    assert result.code == 0
+    *_, resolved = (line for line in result.out.splitlines() if '"instances":[' in line)
     assert {each["id"] for each in json.loads(resolved)["instances"]} == TRIALS[page]
 
 

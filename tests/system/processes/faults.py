@@ -20,21 +20,23 @@ import asyncio
 import contextlib
 import json
 import logging
-import signal
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal, get_args
 
 import msgspec
 
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess, request
-from tests.system.processes.namespaces import Network, enter
+from tests.support.namespaces import Network, is_in_namespace, run_in_namespace
+from tests.support.process_cluster import ClusterProcesses, request
+from tests.support.processes import NodeProcess
+from tests.support.waiting import wait_until
 from tests.system.processes.steady_load import Failed, SteadyLoad, describe_verdict
 from waypost._protocol.wire import ClusterRequest
 from waypost.errors import WaypostError
@@ -42,16 +44,19 @@ from waypost.errors import WaypostError
 Fault = Literal["kill", "stop", "partition", "wipe", "transfer"]
 
 RATE: Final = 200
+"""Requests per second, which is enough to time an outage to 5 ms."""
 BEFORE_S: Final = 0.5
-AFTER: Final = 100
-"""So many more answers end a round."""
+"""Each round starts with this period of undisturbed load, from which the outage is measured."""
+RESPONSES_AFTER: Final = 100
+"""A round ends after this many responses, so that every client has recovered."""
 SETTLE_S: Final = 0.5
+"""The pause after a round, which keeps the end of one recovery out of the next measurement."""
 SLOW_NS: Final = 800_000_000
-"""Why nobody was answered for longer is told on standard error."""
+"""The goal for the p99 of outages. The logs of a round with a longer one go to stderr."""
 
 
 class Gaps(msgspec.Struct, frozen=True):
-    """How long nobody was answered, in milliseconds; ``client``: who was hit hardest."""
+    """Outages in milliseconds. The ``client_`` fields are those of the most affected client."""
 
     rounds: int
     p50: float
@@ -64,59 +69,54 @@ class Gaps(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What came of some rounds."""
+    """The result of all rounds."""
 
     engine: str
     gaps: dict[str, Gaps]
-    """By fault."""
+    """The outages for each kind of fault."""
     sent: int
     completed: int
     kinds: dict[str, int]
     failed: int
     failures: list[str]
-    """The first of them."""
+    """Descriptions of the first failed requests."""
     verdict: str
 
     @property
     def is_good(self) -> bool:
-        """Whether nothing was lost, stale or failed."""
+        """True if no write was lost, no read was stale and no request failed."""
         return self.verdict == "ok" and not self.failed
 
 
 async def run_rounds(
     engine: str, faults: Sequence[Fault], directory: Path, seconds: float = 3.0, seed: int = 1
 ) -> Report:
-    """Let these happen, one after the other, under load; ``directory`` keeps the data."""
-    network = Network("abc") if "partition" in faults else None
-    cluster = ClusterProcesses(directory, "--engine", engine, network=network)
-    try:
-        await asyncio.to_thread(cluster.start)
-        await cluster.until_members("abc")
+    """Inject the faults one after the other under load. The nodes store data in ``directory``."""
+    with contextlib.ExitStack() as stack:
+        network = stack.enter_context(Network("abc")) if "partition" in faults else None
+        cluster = ClusterProcesses(directory, "--engine", engine, network=network)
+        await stack.enter_context(cluster).wait_for_members("abc")
         load = SteadyLoad(cluster.addresses, RATE, seed)
-        await load.until_completed(2 * AFTER)
+        await load.wait_for_responses(2 * RESPONSES_AFTER)
         gaps: dict[str, list[tuple[int, int]]] = {fault: [] for fault in faults}
         for fault in faults:
             await asyncio.sleep(BEFORE_S)
             began, began_s = time.monotonic_ns(), time.time()
             async with _fault(cluster, network, fault, len(gaps[fault]), seconds):
-                await _until_led_again(load, time.monotonic_ns())
-            await load.until_completed(AFTER)
+                await _wait_for_recovery(load)
+            await load.wait_for_responses(RESPONSES_AFTER)
             gaps[fault].append(load.gaps(began - int(BEFORE_S * 5e8), time.monotonic_ns()))
             if gaps[fault][-1][0] > SLOW_NS:
                 _print_logs(cluster, fault, began_s)
-            await cluster.until_members("abc")
+            await cluster.wait_for_members("abc")
             await asyncio.sleep(SETTLE_S)
         await load.stop()
-        await load.look_at_all(cluster.addresses)
+        await load.read_all_services(cluster.addresses)
         return _report(engine, load, gaps)
-    finally:
-        await asyncio.to_thread(cluster.stop)
-        if network is not None:
-            network.close()
 
 
 def _print_logs(cluster: ClusterProcesses, fault: str, since: float) -> None:
-    """What the nodes said of a round that took long."""
+    """Print the log lines of all nodes since a time, in order."""
     began = datetime.fromtimestamp(since, UTC).isoformat(timespec="milliseconds")
     lines = [f"{began[:23]}Z --- {fault}"]
     for node in cluster.nodes.values():
@@ -130,86 +130,76 @@ def _print_logs(cluster: ClusterProcesses, fault: str, since: float) -> None:
     print("\n".join(sorted(lines)), file=sys.stderr)
 
 
-async def _until_led_again(load: SteadyLoad, since_ns: int) -> None:
-    async with asyncio.timeout(30):
-        while load.last_led() <= since_ns:
-            await asyncio.sleep(0.005)
+async def _wait_for_recovery(load: SteadyLoad) -> None:
+    now_ns = time.monotonic_ns()
+    await wait_until(
+        lambda: load.last_linearizable_ns() > now_ns,
+        "a linearizable request succeeds despite the fault",
+    )
 
 
-async def _until_all_are_past(cluster: ClusterProcesses, epoch: int) -> None:
-    """Wait until every node has left ``epoch``: before that, one more loss is one too many."""
-    async with asyncio.timeout(30):
-        for node in cluster.nodes.values():
-            newest = epoch
-            while newest <= epoch:
-                await asyncio.sleep(0.05)
-                with contextlib.suppress(OSError, WaypostError, TimeoutError):
-                    newest = (await request(node.address, ClusterRequest("status"))).epoch
+async def _wait_for_next_epoch(cluster: ClusterProcesses, epoch: int) -> None:
+    """Wait until every node has left ``epoch``. An earlier fault could destroy the quorum."""
+
+    async def has_left(node: NodeProcess) -> bool:
+        with contextlib.suppress(OSError, WaypostError):
+            return (await request(node.address, ClusterRequest("status"))).epoch > epoch
+        return False
+
+    for node in cluster.nodes.values():
+        await wait_until(partial(has_left, node), f"{node.name} has left epoch {epoch}")
 
 
 @asynccontextmanager
 async def _fault(
     cluster: ClusterProcesses, network: Network | None, fault: Fault, number: int, seconds: float
 ) -> AsyncIterator[None]:
-    """Let it happen; at the end, undo it."""
+    """Inject a fault for the duration of the block. A pause or partition also lasts ``seconds``."""
     leader = await cluster.leader()
     match fault:
         case "kill":
             await asyncio.to_thread(leader.kill)
             yield
-            await _start(leader)
+            await asyncio.to_thread(leader.start)
         case "stop":
-            process = leader.process
-            assert process is not None
-            process.send_signal(signal.SIGSTOP)
-            try:
-                await asyncio.sleep(seconds)
-                yield
-            finally:
-                process.send_signal(signal.SIGCONT)
+            leader.process.pause()
+            await asyncio.sleep(seconds)
+            yield
+            leader.process.resume()
         case "partition":
             assert network is not None
-            cut, mend = network.cut, network.mend
+            cut, heal = network.partition, network.heal
             if number % 2:
-                cut, mend = network.unplug, network.plug
-            await _for_a_while(cut, leader.name, seconds)
+                cut, heal = network.unplug, network.plug
+            await asyncio.to_thread(cut, leader.name)
+            await asyncio.sleep(seconds)
             yield
-            await asyncio.to_thread(mend, leader.name)
+            await asyncio.to_thread(heal, leader.name)
         case "wipe":
             victim = leader
             if number % 2 == 0:
                 victim = next(node for node in cluster.nodes.values() if node is not leader)
-            before = (await cluster.until_members("abc")).epoch
+            before = (await cluster.wait_for_members("abc")).epoch
             await asyncio.to_thread(victim.kill)
             victim.wipe()
             yield
-            await _start(victim)
-            await _until_all_are_past(cluster, before)
+            await asyncio.to_thread(victim.start)
+            await _wait_for_next_epoch(cluster, before)
         case "transfer":
             await cluster.transfer_from(leader)
             yield
 
 
-async def _for_a_while(cut: Callable[[str], None], name: str, seconds: float) -> None:
-    await asyncio.to_thread(cut, name)
-    await asyncio.sleep(seconds)
-
-
-async def _start(node: NodeProcess) -> None:
-    node.begin()
-    await asyncio.to_thread(node.wait_ready)
-
-
 def _report(engine: str, load: SteadyLoad, gaps: dict[str, list[tuple[int, int]]]) -> Report:
     return Report(
         engine,
-        {fault: _gaps(some) for fault, some in gaps.items()},
+        {fault: _gaps(rounds) for fault, rounds in gaps.items()},
         load.sent,
         len(load.operations),
         load.kinds(),
         len(load.failed),
-        [_failure(one) for one in load.failed[:10]],
-        describe_verdict(load.judge()),
+        [_failure(failed) for failed in load.failed[:10]],
+        describe_verdict(load.check_history()),
     )
 
 
@@ -219,23 +209,22 @@ def _failure(failed: Failed) -> str:
 
 
 def _gaps(gaps: list[tuple[int, int]]) -> Gaps:
-    every = [round(gap / 1e6, 1) for gap, _ in gaps]
-    hardest = [round(gap / 1e6, 1) for _, gap in gaps]
-    p99 = sorted(every)[min(len(every) - 1, int(0.99 * len(every)))]
+    overall = [round(gap / 1e6, 1) for gap, _ in gaps]
+    of_worst_client = [round(gap / 1e6, 1) for _, gap in gaps]
+    p99 = sorted(overall)[min(len(overall) - 1, int(0.99 * len(overall)))]
     return Gaps(
         len(gaps),
-        statistics.median(every),
+        statistics.median(overall),
         p99,
-        max(every),
-        statistics.median(hardest),
-        max(hardest),
-        every,
-        hardest,
+        max(overall),
+        statistics.median(of_worst_client),
+        max(of_worst_client),
+        overall,
+        of_worst_client,
     )
 
 
 def main() -> int:
-    """Run what the command line says."""
     parser = argparse.ArgumentParser(prog="tests.system.processes.faults")
     parser.add_argument("--engine", choices=["raft", "paxos"], default="raft")
     parser.add_argument("--fault", choices=get_args(Fault), nargs="+", default=["kill"])
@@ -245,10 +234,10 @@ def main() -> int:
     parser.add_argument("--directory", type=Path)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    if "partition" in options.fault and not Network.is_own():
-        done = enter("tests.system.processes.faults", sys.argv[1:])
-        sys.stdout.write(done.stdout)
-        return done.returncode
+    if "partition" in options.fault and not is_in_namespace():
+        result = run_in_namespace(__spec__.name, *sys.argv[1:])
+        sys.stdout.write(result.out)
+        return result.code
     logging.getLogger("waypost").setLevel(logging.ERROR)
     faults = [fault for fault in options.fault for _ in range(options.rounds)]
     with tempfile.TemporaryDirectory(prefix="waypost-faults-") as temporary:
@@ -256,20 +245,19 @@ def main() -> int:
         report = asyncio.run(
             run_rounds(options.engine, faults, directory, options.seconds, options.seed)
         )
-    print(json.dumps(msgspec.to_builtins(report)) if options.json else in_words(report))
+    print(json.dumps(msgspec.to_builtins(report)) if options.json else format_report(report))
     return 0 if report.is_good else 1
 
 
-def in_words(report: Report) -> str:
-    """For people."""
+def format_report(report: Report) -> str:
     lines = [
         f"{report.engine}, {gaps.rounds} x {fault}: p50 {gaps.p50:.0f} ms, p99 {gaps.p99:.0f} ms, "
-        f"worst {gaps.worst:.0f} ms; hardest hit client p50 {gaps.client_p50:.0f} ms, worst "
+        f"worst {gaps.worst:.0f} ms; worst client p50 {gaps.client_p50:.0f} ms, worst "
         f"{gaps.client_worst:.0f} ms"
         for fault, gaps in report.gaps.items()
     ]
     lines.append(
-        f"{report.sent} sent, {report.completed} answered, {report.failed} failed; checkers: "
+        f"{report.sent} sent, {report.completed} completed, {report.failed} failed; checkers: "
         f"{report.verdict}"
     )
     return "\n".join(lines + report.failures)

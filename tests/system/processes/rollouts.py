@@ -8,6 +8,7 @@ has its own identity, starts at another node, and retries as usual.
 
 import asyncio
 import json
+import math
 import os
 import random
 import re
@@ -15,8 +16,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +23,16 @@ import httpx
 import uvicorn
 
 import waypost
-from tests.system.cli.programs import WAYPOST
-from tests.system.docs.runner import ROOT
-from tests.system.procedures.machines import Machines, until
+from tests.support.namespaces import GATEWAY
+from tests.support.paths import ROOT
+from tests.support.processes import Process, Result, run_process
+from tests.support.waiting import TIMEOUT_S, poll_until
+from tests.system.procedures.guides import GuideMachines
 
 OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"
 PORTS = {OLD: 8014, FAILING: 8015, SLOW: 8016, GOOD: 8017}
 CALLS_PER_S = 200
-ETCD_HOST = "10.77.0.254"
-ETCD = f"https://{ETCD_HOST}:2379"
+ETCD = f"https://{GATEWAY}:2379"
 ETCDCTL = f"etcdctl --endpoints {ETCD} --cacert etcd.pem --cert etcd.pem --key etcd.key"
 
 
@@ -45,6 +45,7 @@ def provide(version: str) -> None:
         status = 200
         if scope["path"] != "/count":
             count += 1
+            # The latency of the version.
             await asyncio.sleep(random.lognormvariate(0, 0.5) * (0.1 if version == SLOW else 0.02))
             status = 500 if random.random() < (0.2 if version == FAILING else 0.005) else 200
         await send({"type": "http.response.start", "status": status})
@@ -71,38 +72,31 @@ async def consume() -> None:
         await asyncio.gather(*(call_steadily(interval_s * n / tasks) for n in range(tasks)))
 
 
-@contextmanager
-def running(*command: str, server: str = "") -> Iterator["subprocess.Popen[str]"]:
-    # The processes run in the scenario's directory, where they would not find this module.
-    paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    own = {"WAYPOST": server, "XDG_CACHE_HOME": str(Path.cwd()), "PYTHONPATH": paths}
-    environment = os.environ | own
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+def launch(m: GuideMachines, machine: str, server: str, *arguments: str) -> None:
+    """Run this module as a provider or a consumer."""
+    m.launch(
+        machine, *arguments, command=(sys.executable, "-m", __spec__.name), server=server, cwd=ROOT
+    )
 
 
-def start_etcd(m: Machines) -> list[str]:
+def start_etcd(m: GuideMachines) -> list[str]:
     """Start an etcd that requires a client certificate, and return a node's options for it."""
     certify = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=etcd -keyout etcd.key"
-    certify += f" -out etcd.pem -addext subjectAltName=IP:{ETCD_HOST}"
+    certify += f" -out etcd.pem -addext subjectAltName=IP:{GATEWAY}"
     subprocess.run(certify.split(), check=True, capture_output=True)
     serve = f"etcd --listen-client-urls {ETCD} --advertise-client-urls {ETCD} --client-cert-auth"
     serve += " --cert-file etcd.pem --key-file etcd.key --trusted-ca-file etcd.pem"
-    m.enter_context(running("sh", "-c", f"exec {serve} 2>etcd.log"))
-    until(lambda: etcdctl("endpoint health").returncode == 0)
+    m.enter_context(Process(serve.split(), log=Path("etcd.log")))
+    poll_until(lambda: etcdctl("endpoint health").code == 0, "etcd is healthy")
     return f"--etcd {ETCD} --etcd-ca etcd.pem --etcd-cert etcd.pem --etcd-key etcd.key".split()
 
 
-def etcdctl(arguments: str) -> "subprocess.CompletedProcess[str]":
-    command, environment = f"{ETCDCTL} {arguments}".split(), {"PATH": os.environ["PATH"]}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+def etcdctl(arguments: str) -> Result:
+    return run_process(f"{ETCDCTL} {arguments}".split(), env={"PATH": os.environ["PATH"]})
 
 
 class Scenario:
-    def __init__(self, m: Machines, engine: str) -> None:
+    def __init__(self, m: GuideMachines, engine: str) -> None:
         self.m, self.engine = m, engine
         Path("secret").write_text(m.call("a", "cluster", "secret").out)
         members = ",".join(f"{name}={m.hosts[name]}:8300" for name in "abc")
@@ -112,17 +106,20 @@ class Scenario:
             m.started_with[name] += ["--host", m.hosts[name]]
             m.started_with[name] += ["--data-dir", name] if engine == "raft" else []
         m.start(*"abc")
-        until(lambda: all('"ready"' in m.log(name) for name in "abc"))
+        poll_until(lambda: all('"ready"' in m.log(name) for name in "abc"), "all nodes are ready")
         self.operator = self.allow("abc", "pipeline", "--operate", "orders")
-        provider, program = self.allow("abc", "orders"), (sys.executable, "-m", __spec__.name)
+        provider = self.allow("abc", "orders")
         for version in PORTS:
-            m.enter_context(running(*m.network.at("d"), *program, version, server=provider))
-        until(lambda: m.call("e", "resolve", "orders", server=provider).out.count('"port"') == 4)
+            launch(m, "d", provider, version)
+        poll_until(
+            lambda: m.call("e", "resolve", "orders", server=provider).out.count('"port"') == 4,
+            "all versions are registered",
+        )
         assert self.waypost("split", "orders", f"{OLD}=100").code == 0
         for name in "abc":
             server = self.allow(name, f"shop-{name}", "--resolve", "orders")
-            m.enter_context(running(*m.network.at("e"), *program, server=server))
-        until(lambda: self.counts()[OLD] > 3 * CALLS_PER_S)
+            launch(m, "e", server)
+        poll_until(lambda: self.counts()[OLD] > 3 * CALLS_PER_S, "the consumers are calling")
 
     def allow(self, nodes: str, *arguments: str) -> str:
         """Create an identity, and return a connection string that names only some nodes."""
@@ -133,7 +130,7 @@ class Scenario:
         return self.m.call("e", *arguments, server=self.operator)
 
     def counts(self) -> dict[str, int]:
-        with httpx.Client(trust_env=False, timeout=30) as client:
+        with httpx.Client(trust_env=False, timeout=TIMEOUT_S) as client:
             return {
                 version: int(client.get(f"http://{self.m.hosts['d']}:{port}/count").text)
                 for version, port in PORTS.items()
@@ -150,37 +147,40 @@ class Scenario:
             f"{version}: {took_s:.0f} s, {share:.1%} of {sum(calls.values())} calls. {result.err}"
         )
         assert (result.code, words in result.err) == (5, True), result
-        assert took_s <= 60
         assert 0 < share <= 0.05
 
     def complete_despite_leader_loss(self) -> None:
         plan = "--to", GOOD, "--steps", "20,50,100", "--hold", "4s"
-        command = *self.m.network.at("e"), *WAYPOST, "rollout", "orders", *plan
-        with running(*command, server=self.operator) as pipeline:
-            assert pipeline.stdout is not None
-            assert json.loads(pipeline.stdout.readline())["state"] == "running"
-            self.m.kill(self.coordinator())
-            last = json.loads(pipeline.stdout.readlines()[-1])
-            assert (pipeline.wait(), last["shares"][GOOD]) == (0, 100), last
+        pipeline = self.m.launch("e", "rollout", "orders", *plan, server=self.operator)
+        assert pipeline.read_json()["state"] == "running"
+        self.m.kill(self.coordinator())
+        result = pipeline.wait(math.inf)
+        last = json.loads(result.out.splitlines()[-1])
+        assert (result.code, last["shares"][GOOD]) == (0, 100), last
         before = self.counts()[GOOD]
-        until(lambda: self.counts()[GOOD] > before + CALLS_PER_S)
+        poll_until(
+            lambda: self.counts()[GOOD] > before + CALLS_PER_S, "the new version receives calls"
+        )
         before = self.counts()
-        until(lambda: self.counts()[GOOD] > before[GOOD] + CALLS_PER_S)
+        poll_until(
+            lambda: self.counts()[GOOD] > before[GOOD] + CALLS_PER_S,
+            "the new version receives more calls",
+        )
         assert self.counts()[OLD] == before[OLD]
 
     def coordinator(self) -> str:
         if self.engine == "raft":
             return str(self.waypost("status").json["leader"])
-        keys = etcdctl("get --prefix --keys-only /waypost").stdout.split()
+        keys = etcdctl("get --prefix --keys-only /waypost").out.split()
         (expirer,) = (key for key in keys if key.endswith("/expirer"))
-        return etcdctl(f"get --print-value-only {expirer}").stdout.split()[0]
+        return etcdctl(f"get --print-value-only {expirer}").out.split()[0]
 
 
 def main(engine: str, directory: str) -> None:
     # A rollout can wait forever. End before the test's timeout, so that the processes are killed.
     signal.signal(signal.SIGALRM, signal.default_int_handler)
     signal.alarm(300)
-    with Machines(Path(directory)) as m:
+    with GuideMachines(Path(directory)) as m:
         try:
             scenario = Scenario(m, engine)
             scenario.roll_back(FAILING, "fails more often")

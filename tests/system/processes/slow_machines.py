@@ -1,9 +1,9 @@
-"""Run a secured cluster with slow disks, slow DNS, slow links and a busy core, all at once.
+"""Run a secured cluster with slow disks, slow DNS, slow links and a busy core, all together.
 
     python -m tests.system.processes.slow_machines ENGINE DIRECTORY
 
 The cluster bootstraps, loses its leader and takes it back, while providers stay registered and a
-client writes. The program must run in its own network namespace, which ``namespaces.enter``
+client writes. The program must run in its own network namespace, which ``run_in_namespace``
 provides.
 """
 
@@ -12,7 +12,6 @@ import contextlib
 import logging
 import os
 import secrets
-import signal
 import socket
 import struct
 import subprocess
@@ -22,40 +21,44 @@ import time
 from pathlib import Path
 
 import waypost
+from tests.support.namespaces import BRIDGE, GATEWAY, PORT, Machines
 from tests.support.paths import ROOT
-from tests.system.cli.programs import Result, World, eventually
-from tests.system.processes.cluster import NodeProcess
-from tests.system.processes.namespaces import BRIDGE, PORT, Network
+from tests.support.processes import NodeProcess, Process, Result
+from tests.support.waiting import TIMEOUT_S, poll_until
 
 SYNC_MS = int(os.environ.get("SLOW_SYNC_MS", "500"))
 LOOKUP_S = 2.0
 LINK_MS = 50
 """The one-way latency between two machines. Each machine's wire to the bridge has half of it."""
 PROVIDERS = 6
-NAME_SERVER = "10.77.0.254"
+SLOW_TIMEOUT_S = 2 * TIMEOUT_S
+"""One command can need several slow lookups and an election on slow disks."""
 
 
-class SlowMachines(contextlib.ExitStack):
+class SlowMachines(Machines):
     """Three machines that are known by name, and the slow infrastructure between them."""
 
-    def build(self, engine: str, directory: Path) -> None:
-        self.world = World(directory)
-        self.network = self.enter_context(contextlib.closing(Network("abc")))
-        for name in self.network.hosts:
+    def build(self, engine: str) -> None:
+        directory = self.directory
+        for name in self.hosts:
             self._delay_wire(name)
         self._serve_names(directory)
         self._spawn("sh", "-c", "while :; do :; done")
         library, self.secret = directory / "disk.so", directory / "secret"
         source = ROOT / "tests/system/operations/bad_disk.c"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-        self.secret.write_text(self.world.run("cluster", "secret").out)
-        members = ",".join(f"{name}={name}.slow.test:{PORT}" for name in self.network.hosts)
+        self.secret.write_text(self.cli.run("cluster", "secret").out)
+        members = ",".join(f"{name}={name}.slow.test:{PORT}" for name in self.hosts)
         self.nodes: dict[str, NodeProcess] = {}
-        for name, host in self.network.hosts.items():
+        for name, host in self.hosts.items():
             options = ["--host", host, "--cluster", members, "--engine", engine]
             options += ["--secret-file", str(self.secret)]
             node = self.nodes[name] = NodeProcess(
-                name, directory / name, f"{host}:{PORT}", *options, at=self.network.at(name)
+                *options,
+                name=name,
+                directory=directory / name,
+                address=f"{host}:{PORT}",
+                at=self.network.at(name),
             )
             node.environment = {
                 "LD_PRELOAD": str(library),
@@ -63,41 +66,34 @@ class SlowMachines(contextlib.ExitStack):
                 "SYNC_MS": str(SYNC_MS),
             }
             node.begin()
-            self.callback(lambda node=node: node.is_running and node.kill())
+            self.callback(node.kill)
         for node in self.nodes.values():
             node.wait_ready()
 
     def operate(self, *arguments: str, at: str = "a") -> Result:
         """Run an operator's command on a node, retrying until it succeeds."""
-        results: list[Result] = []
 
-        def succeeds() -> bool:
-            server = self.network.hosts[at]
-            results.append(
-                self.world.spawn(*arguments, f"--secret-file={self.secret}", server=server)
-            )
-            return results[-1].code == 0
+        def attempt() -> Result | None:
+            secret = f"--secret-file={self.secret}"
+            result = self.cli.spawn(*arguments, secret, server=self.hosts[at])
+            return result if result.code == 0 else None
 
-        eventually(succeeds, f"for {arguments}")
-        return results[-1]
+        return poll_until(attempt, f"{arguments} succeeds", timeout_s=SLOW_TIMEOUT_S)
 
     def _delay_wire(self, name: str) -> None:
         at, tap = self.network.at(name), f"slow-{name}"
-        for where, command in (
-            (at, "link del eth0"),
-            (at, f"tuntap add {tap} mode tap"),
-            (at, f"addr add {self.network.hosts[name]}/24 dev {tap}"),
-            (at, f"link set {tap} up"),
-            ([], f"tuntap add {tap} mode tap"),
-            ([], f"link set {tap} master {BRIDGE} up"),
-        ):
-            subprocess.run([*where, "ip", *command.split()], check=True)
+        self.network.ip(name, "link del eth0")
+        self.network.ip(name, f"tuntap add {tap} mode tap")
+        self.network.ip(name, f"addr add {self.hosts[name]}/24 dev {tap}")
+        self.network.ip(name, f"link set {tap} up")
+        self.network.ip(None, f"tuntap add {tap} mode tap")
+        self.network.ip(None, f"link set {tap} master {BRIDGE} up")
         plug = ["vde_plug", f"tap://{tap}"]
         self._spawn("dpipe", *plug, "=", "wirefilter", "-d", str(LINK_MS // 2), "=", *at, *plug)
 
     def _serve_names(self, directory: Path) -> None:
         server = self.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-        server.bind((NAME_SERVER, 53))
+        server.bind((GATEWAY, 53))
 
         def serve() -> None:
             with contextlib.suppress(OSError):
@@ -108,21 +104,20 @@ class SlowMachines(contextlib.ExitStack):
                     timer.start()
 
         threading.Thread(target=serve, daemon=True).start()
-        (directory / "resolv.conf").write_text(f"nameserver {NAME_SERVER}\n")
+        (directory / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
         subprocess.run(["mount", "-B", directory / "resolv.conf", "/etc/resolv.conf"], check=True)
 
     def _answer(self, query: bytes) -> bytes:
         """Answer a query of type A with the address of the machine that its first label names."""
         question = query[12 : query.index(0, 12) + 5]
-        host = self.network.hosts.get(question[1 : 1 + question[0]].decode())
+        host = self.hosts.get(question[1 : 1 + question[0]].decode())
         record = b""
         if host and question[-4:-2] == b"\0\1":
             record = struct.pack(">3HIH", 0xC00C, 1, 1, 0, 4) + socket.inet_aton(host)
         return query[:2] + struct.pack(">5H", 0x8180, 1, bool(record), 0, 0) + question + record
 
     def _spawn(self, *command: str) -> None:
-        process = self.enter_context(subprocess.Popen(command, process_group=0))
-        self.callback(os.killpg, process.pid, signal.SIGKILL)
+        self.enter_context(Process(command, own_group=True))
 
 
 async def survive(machines: SlowMachines, registry: str, leader: NodeProcess) -> None:
@@ -146,8 +141,7 @@ async def survive(machines: SlowMachines, registry: str, leader: NodeProcess) ->
         before = await write_and_read("registered")
         leader.kill()
         await write_and_read("failed-over")
-        leader.begin()
-        await asyncio.to_thread(leader.wait_ready)
+        await asyncio.to_thread(leader.start)
         await asyncio.to_thread(machines.operate, "status", at=leader.name)
         after = await write_and_read("restarted")
         assert len(before) == PROVIDERS + 2
@@ -160,8 +154,8 @@ def report(step: str, began_s: float = time.monotonic()) -> None:
 
 def main(engine: str, directory: Path) -> None:
     logging.getLogger("waypost").setLevel(logging.ERROR)  # The providers do not listen.
-    with SlowMachines() as machines:
-        machines.build(engine, directory)
+    with SlowMachines(directory, "abc") as machines:
+        machines.build(engine)
         report("bootstrapped")
         token = directory / "token"
         token.write_text(secrets.token_hex())
@@ -172,7 +166,4 @@ def main(engine: str, directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[-1] != "--own-mounts":  # The program replaces /etc/resolv.conf.
-        command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--own-mounts"]
-        os.execvp("unshare", ["unshare", "--mount", *command])
     main(sys.argv[1], Path(sys.argv[2]))

@@ -13,10 +13,11 @@ from collections.abc import Sequence
 import msgspec
 
 from simulator.checkers.models import OK, UNKNOWN, ServicesModel
-from simulator.checkers.operations import OK as SOUND
+from simulator.checkers.operations import OK as PASSED
 from simulator.checkers.operations import Operation, Result, Verdict, text
 from simulator.checkers.session_guarantees import check_monotonic, check_staleness
 from simulator.checkers.witness import check_witness
+from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions
@@ -30,17 +31,16 @@ from waypost.model import Instance
 
 CLIENTS = 4
 SERVICES = 256
-"""So many that the writes of one batch rarely meet in one of them: their order is not told."""
+"""Responses do not reveal the order within a batch, so its writes should rarely share a service."""
 IDS = 3
-TIMEOUT_S = 10.0
 PORT_MIN = 1_024
 PORTS = 60_000
 HOT = 8
-"""Every second read is of one of these."""
+"""Every second read goes to one of this many services, so that reads race with each other."""
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """A request that was not answered."""
+    """A request that raised an error."""
 
     client: str
     kind: str
@@ -51,7 +51,7 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class SteadyLoad:
-    """All clients together: ``rate`` requests a second."""
+    """Four clients that together send ``rate`` requests per second."""
 
     def __init__(self, addresses: Sequence[str], rate: int = 200, seed: int = 1) -> None:
         self.operations: list[Operation] = []
@@ -59,98 +59,98 @@ class SteadyLoad:
         self.sent = 0
         self._rate = rate
         self._random = random.Random(seed)
-        self._clients = [_Client(f"c{number}", addresses) for number in range(CLIENTS)]
-        self._is_over = False
+        self._clients = [LoadClient(f"c{number}", addresses) for number in range(CLIENTS)]
+        self._is_stopped = False
         self._loop = asyncio.get_running_loop()
         self._sending = self._loop.create_task(self._send())
 
     async def stop(self) -> None:
-        """Send no more, and wait for what is under way."""
-        self._is_over = True
+        """Stop sending, and wait for the requests in flight."""
+        self._is_stopped = True
         await self._sending
         for client in self._clients:
             await client.close()
 
-    async def until_completed(self, more: int) -> None:
-        """Wait until so many more requests came back."""
-        aim = len(self.operations) + more
-        async with asyncio.timeout(30):
-            while len(self.operations) < aim:
-                if self._sending.done():
-                    self._sending.result()
-                await asyncio.sleep(0.005)
+    async def wait_for_responses(self, count: int) -> None:
+        """Wait until ``count`` more requests have succeeded."""
+        total = len(self.operations) + count
+        await wait_until(
+            lambda: len(self.operations) >= total or self._sending.done(),
+            lambda: f"{count} more requests succeed. The first failures: {self.failed[:3]}",
+        )
+        if self._sending.done():
+            self._sending.result()
 
-    async def look_at_all(self, addresses: Sequence[str]) -> None:
-        """Read every service at every node: what was acknowledged must be there."""
+    async def read_all_services(self, addresses: Sequence[str]) -> None:
+        """Read every service at every node, so that the history reveals any lost write."""
         for address in addresses:
-            client = _Client(f"last look at {address}", [address])
+            client = LoadClient(f"final reader at {address}", [address])
             for number in range(SERVICES):
-                await self._one(client, "resolve", f"svc-{number}", (), is_linearizable=True)
+                await self._perform(client, "resolve", f"svc-{number}", (), is_linearizable=True)
             await client.close()
 
-    def last_led(self) -> int:
-        """When the last answer came that only a leader can give, by the monotonic clock."""
+    def last_linearizable_ns(self) -> int:
+        """Return the monotonic time of the latest response that needed a leader."""
         return next((_back(each) for each in reversed(self.operations) if each.stale == 0), 0)
 
     def gaps(self, start_ns: int, end_ns: int) -> tuple[int, int]:
-        """The longest time without an answer that needs a leader: of all clients, of any one."""
-        led = [each for each in self.operations if each.stale == 0]
+        """Return the longest time without a linearizable response, overall and for one client."""
+        linearizable = [each for each in self.operations if each.stale == 0]
         times: dict[str, list[int]] = {}
-        for each in led:
+        for each in linearizable:
             times.setdefault(each.client, []).append(_back(each))
-        whole = [_back(each) for each in led]
+        overall = [_back(each) for each in linearizable]
         return (
-            _longest(whole, start_ns, end_ns),
-            max(_longest(some, start_ns, end_ns) for some in times.values()),
+            _longest(overall, start_ns, end_ns),
+            max(_longest(own, start_ns, end_ns) for own in times.values()),
         )
 
-    def judge(self) -> Verdict:
-        """What the checkers say of all that was seen."""
-        return judge(self.operations, self.failed)
+    def check_history(self) -> Verdict:
+        return check_history(self.operations, self.failed)
 
     def kinds(self) -> dict[str, int]:
-        """How many operations of each kind came back."""
+        """Return the number of successful operations of each kind."""
         names = {0: " linearizable", None: ""}
         return dict(Counter(f"{each.kind}{names[each.stale]}" for each in self.operations))
 
     async def _send(self) -> None:
-        under_way: set[asyncio.Task[None]] = set()
-        begun = time.monotonic()
-        while not self._is_over:
-            while self.sent < (time.monotonic() - begun) * self._rate:
+        in_flight: set[asyncio.Task[None]] = set()
+        started = time.monotonic()
+        while not self._is_stopped:
+            while self.sent < (time.monotonic() - started) * self._rate:
                 client = self._clients[self.sent % CLIENTS]
-                task = self._loop.create_task(self._any(client, self.sent))
-                under_way.add(task)
-                task.add_done_callback(under_way.discard)
+                task = self._loop.create_task(self._perform_random(client, self.sent))
+                in_flight.add(task)
+                task.add_done_callback(in_flight.discard)
                 self.sent += 1
             await asyncio.sleep(1 / self._rate)
-        await asyncio.gather(*under_way)
+        await asyncio.gather(*in_flight)
 
-    async def _any(self, client: "_Client", number: int) -> None:
+    async def _perform_random(self, client: "LoadClient", number: int) -> None:
         rng = self._random
-        dice = rng.random()
+        draw = rng.random()
         service = f"svc-{number % SERVICES}"
         name = f"i{rng.randrange(IDS)}"
-        if dice < 0.4:
+        if draw < 0.4:
             args = (name, str(PORT_MIN + number % PORTS))
-            await self._one(client, "register", service, args)
-        elif dice < 0.5:
-            await self._one(client, "deregister", service, (name,))
+            await self._perform(client, "register", service, args)
+        elif draw < 0.5:
+            await self._perform(client, "deregister", service, (name,))
         else:
             if number % 2:
                 service = f"svc-{number % HOT}"
-            await self._one(client, "resolve", service, (), is_linearizable=dice < 0.75)
+            await self._perform(client, "resolve", service, (), is_linearizable=draw < 0.75)
 
-    async def _one(
+    async def _perform(
         self,
-        client: "_Client",
+        client: "LoadClient",
         kind: str,
         service: str,
         args: tuple[str, ...],
         *,
         is_linearizable: bool = True,
     ) -> None:
-        """Ask, and note what came of it; every write is linearizable."""
+        """Send one request, and record its result. Every write is linearizable."""
         call = time.monotonic_ns()
         try:
             if kind == "register":
@@ -170,8 +170,8 @@ class SteadyLoad:
             self.operations.append(done)
 
 
-class _Client:
-    """One of them: the machinery of ``waypost.Registry``, without its duties."""
+class LoadClient:
+    """The connection and retry logic of ``waypost.Registry``, without sessions or caches."""
 
     def __init__(self, name: str, addresses: Sequence[str]) -> None:
         self.name = name
@@ -201,7 +201,9 @@ class _Client:
         )
         response = wire.decode_resolved(body)
         self._channel.saw(response.revision)
-        rows = [(one.instance.id, str(one.instance.port), one.health) for one in response.records]
+        rows = [
+            (each.instance.id, str(each.instance.port), each.health) for each in response.records
+        ]
         return tuple(rows), response.revision
 
     async def close(self) -> None:
@@ -209,36 +211,33 @@ class _Client:
         self._writes.close()
         await self._channel.close()
 
-    # The channel calls these
+    # Callbacks of the channel
 
     def connected(self, connection: Connection) -> None:
-        """A connection stands."""
         self._writes.connected(connection)
         self._writes.open()
 
     def disconnected(self) -> None:
-        """There is none."""
         self._writes.disconnected()
 
 
-def judge(operations: Sequence[Operation], failed: Sequence[Failed]) -> Verdict:
-    """What the checkers say."""
-    # What failed may have happened, or not: the services that it was about are left out.
-    doubtful = {each.service for each in failed}
-    seen = [each for each in operations if each.key not in doubtful]
+def check_history(operations: Sequence[Operation], failed: Sequence[Failed]) -> Verdict:
+    """Return the first violation that the checkers find, or a passing verdict."""
+    # A failed write may or may not have been applied, so its service cannot be checked.
+    uncertain = {each.service for each in failed}
+    checkable = [each for each in operations if each.key not in uncertain]
     linearizable = [each for each in operations if each.stale == 0]
     for verdict in (
-        check_witness(ServicesModel(), seen),
+        check_witness(ServicesModel(), checkable),
         check_monotonic(operations),
         check_staleness(operations, linearizable),
     ):
         if not verdict.is_ok:
             return verdict
-    return SOUND
+    return PASSED
 
 
 def describe_verdict(verdict: Verdict) -> str:
-    """A verdict in words."""
     lines = [verdict.outcome, verdict.why, *map(text, verdict.culprits)]
     return "; ".join(line for line in lines if line)
 

@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.system.cli.programs import Result, World
+from tests.support.processes import FREE_PORTS, Cli, Result
 from waypost._cli import exits
 from waypost._cli.main import COMMANDS, SERVER_COMMANDS
 
 PYTHON = os.environ.get("BASE_PYTHON", sys.executable)
 RESTRICTED_PYTHON = str(Path(__file__).with_name("restricted_python.py"))
-WAYPOST = "import sys; from waypost._cli.main import main; sys.exit(main())"
+CLI_CODE = "import sys; from waypost._cli.main import main; sys.exit(main())"
 INSTALL_COMMAND = "pip install './waypost[server]'"
 
 APPLICATION = """
@@ -61,16 +61,15 @@ with httpx2.Client(transport=waypost.httpx2.Transport()) as client:
 
 
 class BaseInstall(NamedTuple):
-    world: World
+    cli: Cli
     platform: str
     server: str | None = None
 
-    def command(self, code: str = WAYPOST) -> list[str]:
+    def command(self, code: str = CLI_CODE) -> list[str]:
         return [PYTHON, RESTRICTED_PYTHON, self.platform, code]
 
-    def run(self, *arguments: str, code: str = WAYPOST) -> Result:
-        with self.world.running(*arguments, server=self.server, command=self.command(code)) as run:
-            return run.finish()
+    def run(self, *arguments: str, code: str = CLI_CODE) -> Result:
+        return self.cli.spawn(*arguments, server=self.server, command=self.command(code))
 
 
 class SecuredNode(NamedTuple):
@@ -82,24 +81,24 @@ class SecuredNode(NamedTuple):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
-    world = World(tmp_path_factory.mktemp("node"))
-    secret_file = world.directory / "secret"
-    secret_file.write_text(world.run("cluster", "secret").out)
+    cli = Cli(tmp_path_factory.mktemp("node"))
+    secret_file = cli.directory / "secret"
+    secret_file.write_text(cli.run("cluster", "secret").out)
     secret = ("--secret-file", str(secret_file))
-    with world.serving(*secret, "--data-dir", str(world.directory / "data")) as server:
-        admin = world.run("allow", "ann", "--admin", *secret, server=server.native).out.strip()
-        assert "#" in admin  # a fingerprint, so clients use TLS
-        yield SecuredNode(server.native, str(secret_file), admin)
+    with cli.serve(*secret, "--data-dir", str(cli.directory / "data")) as server:
+        admin = cli.run("allow", "ann", "--admin", *secret, server=server.address).out.strip()
+        assert "#" in admin  # With a fingerprint, clients use TLS.
+        yield SecuredNode(server.address, str(secret_file), admin)
 
 
 @pytest.fixture(params=["unix", "windows"])
 def base(request: pytest.FixtureRequest, tmp_path: Path, node: SecuredNode) -> BaseInstall:
-    return BaseInstall(World(tmp_path), request.param, node.admin)
+    return BaseInstall(Cli(tmp_path), request.param, node.admin)
 
 
 @pytest.fixture
 def unix(tmp_path: Path) -> BaseInstall:
-    return BaseInstall(World(tmp_path), "unix")
+    return BaseInstall(Cli(tmp_path), "unix")
 
 
 def test_help_lists_every_command(base: BaseInstall) -> None:
@@ -109,8 +108,8 @@ def test_help_lists_every_command(base: BaseInstall) -> None:
     assert [name for name in COMMANDS if f"\n  {name} " not in result.out] == []
 
 
-def test_help_describes_server_commands_as_a_full_install_does(unix: BaseInstall) -> None:
-    base_help, full_help = (" ".join(each.run("--help").out.split()) for each in (unix, unix.world))
+def test_help_marks_server_commands(unix: BaseInstall) -> None:
+    base_help, full_help = (" ".join(each.run("--help").out.split()) for each in (unix, unix.cli))
 
     assert base_help.count(" Requires waypost[server].") == len(SERVER_COMMANDS)
     assert (
@@ -153,22 +152,21 @@ def test_register_deregisters_on_sigint_and_watch_reports_it(base: BaseInstall) 
     name = f"bills-{base.platform}"
     register = ("register", name, "--port", "9", "--host", "127.0.0.1", "--drain", "0")
     options = {"server": base.server, "command": base.command()}
-    with base.world.running(*register, **options) as provider:
-        assert provider.line()["event"] == "registered"
-        with base.world.running("watch", name, **options) as watch:
-            assert len(watch.line()["instances"]) == 1
+    with base.cli.start(*register, **options) as provider:
+        assert provider.read_json()["event"] == "registered"
+        with base.cli.start("watch", name, **options) as watch:
+            assert len(watch.read_json()["instances"]) == 1
 
-            provider.send(signal.SIGINT)
+            provider.send_signal(signal.SIGINT)
 
-            result = provider.finish()
+            result = provider.wait()
             assert result.code == 0, result
             assert json.loads(result.out.splitlines()[-1])["event"] == "deregistered"
-            while watch.line()["event"] != "down":
-                pass
+            watch.wait_for_event("down")
 
 
 def test_doctor_checks_the_machine(base: BaseInstall) -> None:
-    result = base._replace(server=None).run("doctor")
+    result = base._replace(server=None).run("doctor", *FREE_PORTS)
 
     assert result.json["findings"], result
 

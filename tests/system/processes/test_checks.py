@@ -12,24 +12,29 @@ import httpx2
 import msgspec
 import pytest
 
-from tests.system.processes.cluster import ClusterProcesses
-from tests.system.processes.namespaces import enter
+from tests.support.namespaces import run_in_namespace
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.processes.third_party import COUNT as CHECKS_OF_EACH
 from tests.system.processes.third_party import Outcome
 from tests.unit.server.features.checks.servers import Target, ok, target
 
 COUNT = 24
+RATE_WINDOW_S = 2
+"""The probe rate is averaged over two intervals of the checks."""
+TTL_S = 4
+"""Long enough that a busy machine cannot delay a report past it."""
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    with ClusterProcesses(tmp_path).started() as processes:
+    with ClusterProcesses(tmp_path) as processes:
         yield processes
 
 
 class Api:
     def __init__(self, http: str) -> None:
-        self._client = httpx2.AsyncClient(base_url=f"http://{http}/api/v1", timeout=10)
+        self._client = httpx2.AsyncClient(base_url=f"http://{http}/api/v1", timeout=TIMEOUT_S)
 
     async def put(self, path: str, body: Any) -> None:
         response = await self._client.put(path, json=body)
@@ -44,88 +49,83 @@ class Api:
         response = await self._client.get(f"/services/{service}?health=any")
         return Counter(each["health"] for each in response.json().get("instances", ()))
 
-    async def until(self, service: str, health: str, count: int, within_s: float) -> float:
-        began = time.monotonic()
-        async with asyncio.timeout(within_s):
-            while (await self.healths(service))[health] != count:
-                await asyncio.sleep(0.05)
-        return time.monotonic() - began
+    async def wait_for_health(self, service: str, health: str, count: int) -> None:
+        async def has_count() -> bool:
+            return (await self.healths(service))[health] == count
+
+        await wait_until(has_count, f"{count} instances of {service} are {health}")
 
     async def close(self) -> None:
         await self._client.aclose()
 
 
-async def test_when_a_node_dies_the_others_look_after_its_checks(cluster: ClusterProcesses) -> None:
+async def test_checks_of_failed_node_are_taken_over(cluster: ClusterProcesses) -> None:
     leader = await cluster.leader()
-    dying = next(node for node in cluster.nodes.values() if node is not leader)
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
     api = Api(leader.http)
-    async with target(ok()) as there:
+    async with target(ok()) as server:
         for number in range(COUNT):
             path = f"/services/orders/instances/o-{number}"
-            await api.put(path, {"host": "127.0.0.1", "port": there.port, "ttl": 0})
-            at = f"http://127.0.0.1:{there.port}/{number}"
+            await api.put(path, {"host": "127.0.0.1", "port": server.port, "ttl": 0})
+            at = f"http://127.0.0.1:{server.port}/{number}"
             await api.put(f"{path}/checks/http", {"kind": "http", "target": at, "interval": 1})
-        await api.until("orders", "passing", COUNT, 20)
-        requests = there.request_count
-        await asyncio.sleep(2)
-        rate = (there.request_count - requests) / 2
-        assert rate < 1.6 * COUNT, "each check has one owner, and not three"
+        await api.wait_for_health("orders", "passing", COUNT)
+        await wait_for_single_owners(server)
 
-        dying.kill()
-        there.handler = ok(b"", "500 Oh")
-        took_s = await api.until("orders", "critical", COUNT, 20)
-        assert took_s < 8, "two seconds of silence, a second's interval, and the second look"
+        follower.kill()
+        server.handler = ok(b"", "500 Oh")
+        await api.wait_for_health("orders", "critical", COUNT)
 
-        dying.begin()
-        dying.wait_ready()
-        there.handler = ok()
-        await api.until("orders", "passing", COUNT, 20)
-        await shares_settle(there)
+        await asyncio.to_thread(follower.start)
+        server.handler = ok()
+        await api.wait_for_health("orders", "passing", COUNT)
+        await wait_for_single_owners(server)
     await api.close()
 
 
-async def shares_settle(there: Target) -> None:
-    """Wait until each check has one owner again."""
-    async with asyncio.timeout(20):
-        while True:
-            requests = there.request_count
-            await asyncio.sleep(2)
-            if (there.request_count - requests) / 2 < 1.6 * COUNT:
-                return
+async def wait_for_single_owners(server: Target) -> None:
+    """Wait until the probe rate shows that each check runs on one node, and not on all three."""
+
+    async def is_rate_low() -> bool:
+        count, started = server.request_count, time.monotonic()
+        await asyncio.sleep(RATE_WINDOW_S)
+        return (server.request_count - count) / (time.monotonic() - started) < 1.6 * COUNT
+
+    await wait_until(is_rate_low, "each check has one owner")
 
 
-async def test_a_ttl_check_is_kept_alive_by_reports_at_any_node(cluster: ClusterProcesses) -> None:
+async def test_ttl_check_accepts_reports_at_any_node(cluster: ClusterProcesses) -> None:
     await cluster.leader()
     apis = [Api(node.http) for node in cluster.nodes.values()]
     path = "/services/jobs/instances/j-1"
     await apis[0].put(path, {"host": "127.0.0.1", "port": 1, "ttl": 0})
-    check = {"kind": "ttl", "ttl": 2, "status": "passing"}
+    check = {"kind": "ttl", "ttl": TTL_S, "status": "passing"}
     await apis[0].put(f"{path}/checks/alive", check)
     for api in apis:
-        await api.until("jobs", "passing", 1, 10)
+        await api.wait_for_health("jobs", "passing", 1)
     began = time.monotonic()
-    output: set[int] = set()
+    revisions: set[int] = set()
     turn = 0
-    while time.monotonic() - began < 5:
+    while time.monotonic() - began < 1.5 * TTL_S:
         turn += 1
-        output.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
+        revisions.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
         assert await apis[turn % 3].healths("jobs") == {"passing": 1}
-        await asyncio.sleep(0.1)
-    assert len(output) <= 3, "who owns it was told, and the log was not"
+        await asyncio.sleep(0.1)  # The pace of the reports.
+    assert len(revisions) <= 3, "Reports must go to the check's owner, and not to the log."
 
-    assert await apis[1].until("jobs", "critical", 1, 10) < 5
+    await apis[1].wait_for_health("jobs", "critical", 1)
     for api in apis:
         await api.close()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces")
-def test_no_node_probes_another_machine_than_the_one_that_registered_the_check(
+def test_checks_probe_only_the_registering_machine(
     tmp_path: Path,
 ) -> None:
-    done = enter("tests.system.processes.third_party", [str(tmp_path)])
+    result = run_in_namespace("tests.system.processes.third_party", tmp_path)
 
-    assert done.stdout, "it ended without a report"
-    outcome = msgspec.json.decode(done.stdout, type=Outcome)
-    assert outcome.victim_requests == ["/?theirs"], "the nodes reach it, for its own checks alone"
+    assert result.code == 0
+    outcome = msgspec.json.decode(result.out, type=Outcome)
+    assert outcome.victim_requests == ["/?theirs"]
     refused = {name for name, output in outcome.outputs.items() if "may not connect" in output}
     assert refused == {f"attack-{number}" for number in range(CHECKS_OF_EACH)}

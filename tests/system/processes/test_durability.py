@@ -2,43 +2,48 @@
 
 import asyncio
 import random
-import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from tests.system.processes.programs import RegistryProcess
+from tests.support.process_cluster import request_once
+from tests.support.processes import NodeProcess
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Deregister, Refused, Register
 from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.host_port import split_host_port
 from waypost.model import Instance
 
 WRITERS = 8
 IDS = 20
+WRITES_PER_ROUND_MIN = 100
+"""A round with fewer acknowledged writes would show little."""
 
 
 class Ledger(msgspec.Struct):
-    """What one instance id may be after a crash."""
+    """The lowest and the highest version that one instance may have after a crash."""
 
     acknowledged: int = 0
     sent: int = 0
 
 
 class Writer(asyncio.Protocol):
-    """Writes versions of its instances, a few at a time, and some writes that must be refused."""
+    """Keeps four writes of new instance versions in flight, including some that must be refused."""
 
     def __init__(self, number: int, ledgers: dict[str, Ledger], seed: int) -> None:
         self._number = number
         self._ledgers = ledgers
         self._random = random.Random(seed)
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
-        self._under_way: dict[int, list[tuple[str, int]]] = {}
+        self._in_flight: dict[int, list[tuple[str, int]]] = {}
         self._next = 1
         self._transport: asyncio.Transport
         self.refused = 0
         self.acknowledged = 0
-        self.gone = asyncio.get_running_loop().create_future()
+        self.closed = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -48,13 +53,13 @@ class Writer(asyncio.Protocol):
             self._write()
 
     def connection_lost(self, error: Exception | None) -> None:
-        if not self.gone.done():
-            self.gone.set_result(None)
+        if not self.closed.done():
+            self.closed.set_result(None)
 
     def data_received(self, data: bytes) -> None:
         for kind, frame_id, body in self._reader.feed(data):
             if kind == wire.OUTCOMES:
-                written = self._under_way.pop(frame_id)
+                written = self._in_flight.pop(frame_id)
                 for (name, version), outcome in zip(
                     written, wire.decode_outcomes(body).outcomes, strict=True
                 ):
@@ -91,95 +96,72 @@ class Writer(asyncio.Protocol):
             self._transport.write(encode_frame(wire.WRITE, self._next, body))
             self._next += 1
             return
-        self._under_way[self._next] = written
+        self._in_flight[self._next] = written
         self._transport.write(encode_frame(wire.WRITE, self._next, wire.encode(commands)))
         self._next += 1
 
 
-async def _load(address: tuple[str, int], ledgers: dict[str, Ledger], seed: int) -> list[Writer]:
+async def _start_writers(address: str, ledgers: dict[str, Ledger], seed: int) -> list[Writer]:
     loop = asyncio.get_running_loop()
     writers = [Writer(n, ledgers, seed * 1000 + n) for n in range(WRITERS)]
     for writer in writers:
-        await loop.create_connection(lambda writer=writer: writer, *address)
+        await loop.create_connection(lambda writer=writer: writer, *split_host_port(address))
+    await wait_until(
+        lambda: (
+            sum(each.acknowledged for each in writers) > WRITES_PER_ROUND_MIN
+            and sum(each.refused for each in writers) > 1
+        ),
+        "the node has acknowledged and refused enough writes",
+    )
     return writers
 
 
-async def _state(address: tuple[str, int]) -> dict[str, int]:
-    reader, writer = await asyncio.open_connection(*address)
-    resolve = wire.Resolve("durable")
-    writer.write(
-        encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1)))
-        + encode_frame(wire.RESOLVE, 1, wire.encode(resolve))
-    )
-    frames = FrameReader(wire.RESPONSE_BYTES_MAX)
-    while True:
-        for kind, _, body in frames.feed(await reader.read(1 << 20)):
-            if kind == wire.RESOLVED:
-                writer.close()
-                await writer.wait_closed()
-                records = wire.decode_resolved(body).records
-                return {r.instance.id: int(r.instance.version) for r in records}
+async def _versions(address: str) -> dict[str, int]:
+    response = await request_once(address, wire.RESOLVE, wire.Resolve("durable"))
+    instances = (record.instance for record in wire.decode_resolved(response).records)
+    return {instance.id: int(instance.version) for instance in instances}
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[NodeProcess]:
+    with NodeProcess(directory=tmp_path / "data") as node:
+        yield node
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rounds", [5, pytest.param(200, marks=pytest.mark.prove)])
-async def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_one(
-    tmp_path: Path, rounds: int
+async def test_kill_under_load_keeps_exactly_the_accepted_writes(
+    node: NodeProcess, rounds: int
 ) -> None:
-    registry = RegistryProcess(tmp_path / "data")
     ledgers: dict[str, Ledger] = {}
     rng = random.Random(20)
-
-    async def one_round(number: int) -> tuple[int, int]:
-        state = await _state(registry.address)
-        for name, ledger in ledgers.items():
-            version = state.get(name, 0)
-            assert ledger.acknowledged <= version <= ledger.sent, (number, name, version, ledger)
-        assert state.keys() <= ledgers.keys(), "something is there that was never acknowledged"
-        writers = await _load(registry.address, ledgers, number)
-        await asyncio.sleep(rng.uniform(0.02, 0.25))
-        registry.kill()
-        for writer in writers:
-            await writer.gone
-        return sum(w.acknowledged for w in writers), sum(w.refused for w in writers)
-
     acknowledged = refused = 0
-    begun = time.monotonic()
+
     for number in range(rounds):
-        registry.start()
-        a, r = await one_round(number)
-        acknowledged, refused = acknowledged + a, refused + r
-    registry.start()
-    state = await _state(registry.address)
-    assert registry.stop() == 0
+        writers = await _start_writers(node.address, ledgers, number)
+        await asyncio.sleep(rng.uniform(0, 0.25))  # The moment of the crash is random.
+        node.kill()
+        for writer in writers:
+            await writer.closed
+            acknowledged += writer.acknowledged
+            refused += writer.refused
 
-    for name, ledger in ledgers.items():
-        assert ledger.acknowledged <= state.get(name, 0) <= ledger.sent
-    assert not [name for name in state if name.startswith("refused")]
-    assert acknowledged > 100 * rounds, "the load was too light to show anything"
-    assert refused > rounds
-    print(
-        f"{rounds} kills in {time.monotonic() - begun:.0f} s: {acknowledged} acknowledged, "
-        f"{refused} refused, none lost, none kept"
-    )
+        versions = await _versions(node.start().address)
+        for name, ledger in ledgers.items():
+            assert ledger.acknowledged <= versions.get(name, 0) <= ledger.sent, (number, name)
+        assert versions.keys() <= ledgers.keys(), "A refused write was applied."
+
+    assert node.stop().code == 0
+    print(f"{rounds} kills: {acknowledged} writes acknowledged, {refused} refused, none lost")
 
 
-async def test_a_registry_that_is_stopped_and_started_again_goes_on_at_its_revision(
-    tmp_path: Path,
-) -> None:
-    registry = RegistryProcess(tmp_path / "data").start()
-
-    ledgers: dict[str, Ledger] = {}
-    writers = await _load(registry.address, ledgers, 1)
-    while sum(w.acknowledged for w in writers) < 100:
-        await asyncio.sleep(0.01)
-    for writer in writers:
+async def test_clean_restart_keeps_the_applied_state(node: NodeProcess) -> None:
+    for writer in await _start_writers(node.address, {}, 1):
         writer._transport.abort()
-    before = await _state(registry.address)
-    assert registry.stop() == 0
-    registry.start()
-    after = await _state(registry.address)
-    registry.stop()
+    before = await _versions(node.address)
+
+    assert node.stop().code == 0
+    after = await _versions(node.start().address)
 
     assert before
     assert all(after[name] >= version for name, version in before.items())

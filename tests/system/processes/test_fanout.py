@@ -2,18 +2,14 @@
 
 from pathlib import Path
 
-from tests.system.processes.programs import RegistryProcess
+from tests.support.processes import NodeProcess
 from waypost._cli.bench.load import fan_out
 from waypost._protocol.connection_string import parse_connection_string
 
 
-async def test_a_thousand_watchers_see_each_change_once_and_in_order(tmp_path: Path) -> None:
-    registry = RegistryProcess(tmp_path / "data").start()
-    try:
-        where = parse_connection_string("{}:{}".format(*registry.address))
-        seen = await fan_out(where, 1000, seconds=2, rate=10)
-    finally:
-        registry.stop()
+async def test_thousand_watchers_get_each_change_once_in_order(tmp_path: Path) -> None:
+    with NodeProcess(directory=tmp_path / "data") as node:
+        result = await fan_out(parse_connection_string(node.address), 1000, seconds=2, rate=10)
 
-    assert (seen.missed, seen.repeated, seen.out_of_order) == (0, 0, 0)
-    assert seen.received.operations == seen.changes * 1000 > 0
+    assert (result.missed, result.repeated, result.out_of_order) == (0, 0, 0)
+    assert result.received.operations == result.changes * 1000 > 0

@@ -7,26 +7,24 @@ import msgspec
 import pytest
 
 from simulator.checkers.operations import Operation
+from tests.support.namespaces import run_in_namespace
 from tests.system.processes.faults import Fault, Report, run_rounds
-from tests.system.processes.namespaces import enter
-from tests.system.processes.steady_load import judge
-
-GAP_MS_MAX = 3_000
-"""For a machine that does much else; ``python -m tests.system.processes.faults`` measures."""
+from tests.system.processes.steady_load import check_history
 
 ENGINES = ["raft", pytest.param("paxos", marks=pytest.mark.prove)]
-"""What differs between them is in the core, which the simulator tries with every fault."""
+"""The engines differ only in the core, which the simulator tests with every fault."""
 
-pytestmark = pytest.mark.skipif(
-    sys.platform != "linux", reason="stops processes, and cuts their networks"
-)
+pytestmark = [
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces"),
+]
 
 
 def check(report: Report) -> None:
+    """Check a report. Each round has already required a recovery while its fault lasted."""
     assert report.verdict == "ok"
     assert report.failures == []
     assert report.completed >= report.sent > 0
-    assert all(gaps.worst < GAP_MS_MAX for gaps in report.gaps.values()), report.gaps
     assert report.kinds.keys() == {
         "register linearizable",
         "deregister linearizable",
@@ -36,9 +34,7 @@ def check(report: Report) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-async def test_killed_stopped_wiped_and_deposed_leaders_cost_nobody_anything_but_a_moment(
-    engine: str, tmp_path: Path
-) -> None:
+async def test_leader_faults_fail_no_request(engine: str, tmp_path: Path) -> None:
     faults: list[Fault] = ["kill", "transfer", "stop", "wipe", "wipe"]
 
     report = await run_rounds(engine, faults, tmp_path, seconds=3.0)
@@ -47,29 +43,27 @@ async def test_killed_stopped_wiped_and_deposed_leaders_cost_nobody_anything_but
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_leader_that_is_cut_off_answers_nothing_that_is_not_so(
-    engine: str, tmp_path: Path
-) -> None:
+def test_partitioned_leader_serves_no_stale_read(engine: str, tmp_path: Path) -> None:
     arguments = ["--engine", engine, "--fault", "partition", "--rounds", "2", "--seconds", "2.5"]
 
-    done = enter(
-        "tests.system.processes.faults", [*arguments, "--directory", str(tmp_path), "--json"]
+    result = run_in_namespace(
+        "tests.system.processes.faults", *arguments, "--directory", tmp_path, "--json"
     )
 
-    assert done.stdout, "it ended without a report"
-    check(msgspec.json.decode(done.stdout, type=Report))
+    assert result.out, "The program printed no report."
+    check(msgspec.json.decode(result.out, type=Report))
 
 
 @pytest.mark.parametrize(
     ("index", "rows", "verdict"),
     [
         (7, (("i1", "2", "passing"),), "ok"),
-        (7, (("i1", "1", "passing"),), "violation"),  # the second write is lost
+        (7, (("i1", "1", "passing"),), "violation"),  # The second write is lost.
         (7, (), "violation"),
-        (6, (("i1", "1", "passing"),), "violation"),  # it was true once
+        (6, (("i1", "1", "passing"),), "violation"),  # The read is stale.
     ],
 )
-def test_the_judge_sees_what_was_lost_and_what_was_stale(
+def test_history_check_detects_lost_writes_and_stale_reads(
     index: int, rows: tuple[tuple[str, str, str], ...], verdict: str
 ) -> None:
     history = [
@@ -78,4 +72,4 @@ def test_the_judge_sees_what_was_lost_and_what_was_stale(
         Operation("b", "svc", "resolve", (), rows, 5, 6, index),
     ]
 
-    assert judge(history, []).outcome == verdict
+    assert check_history(history, []).outcome == verdict

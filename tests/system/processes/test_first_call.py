@@ -30,7 +30,7 @@ print(*set(sys.modules) - before)
 """
 
 
-def test_first_call_to_a_secured_registry_loads_nothing_heavy() -> None:
+def test_first_secured_call_imports_no_heavy_module() -> None:
     build = Build("this build", ROOT, sys.executable)
     with startup.deployment(build) as environment:
         for name, (prepare, call) in startup.CLIENTS.items():

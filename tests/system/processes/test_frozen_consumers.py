@@ -6,7 +6,7 @@ it sends one POST to each service, and prints the responses.
 
 import asyncio
 import json
-import signal
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -18,10 +18,10 @@ import pytest
 import uvicorn
 
 import waypost
-from benchmarks.servers import ours
 from tests.support.callers import CALLERS, caller
 from tests.support.ports import free_ports
-from tests.unit.integrations.replicas import until
+from tests.support.processes import NodeProcess, Process
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 SERVICES = [f"service-{number}" for number in range(12)]
 FROZEN_S = [0] * 9 + [2, 5, 9]
@@ -59,40 +59,41 @@ async def serving(ports: list[int], registry: str, strays: list[str]) -> AsyncIt
         await running
 
 
-async def post_to_all(consumer: asyncio.subprocess.Process) -> list[str]:
+async def post_to_all(consumer: Process) -> list[str]:
     """Thaw a consumer with a request already waiting, and freeze it again after the response."""
-    assert consumer.stdin is not None
-    assert consumer.stdout is not None
-    consumer.stdin.write(f"{' '.join(SERVICES)}\n".encode())
-    consumer.send_signal(signal.SIGCONT)
-    responses: list[str] = json.loads(await consumer.stdout.readline())
-    consumer.send_signal(signal.SIGSTOP)
+    consumer.write_line(" ".join(SERVICES))
+    consumer.resume()
+    responses: list[str] = await asyncio.to_thread(consumer.read_json)
+    consumer.pause()
     return responses
 
 
 @pytest.mark.timeout(400)
-async def test_thousand_posts_after_a_thaw_reach_their_services(
+async def test_posts_after_a_freeze_reach_their_services(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     ports, strays, results = free_ports(len(SERVICES)), list[str](), Counter[str]()
     async with AsyncExitStack() as stack:
-        address = stack.enter_context(ours()).native
-        registry = await stack.enter_async_context(waypost.connect(address, timeout=60))
+        address = stack.enter_context(NodeProcess(directory=tmp_path / "data")).address
+        registry = await stack.enter_async_context(waypost.connect(address, timeout=TIMEOUT_S))
         views = [registry.service(name) for name in SERVICES]
-        consumers: list[asyncio.subprocess.Process] = []
-        for name in CALLERS:
-            command = sys.executable, "-m", "tests.system.processes.test_frozen_consumers"
-            pipes: Any = dict.fromkeys(("stdin", "stdout"), asyncio.subprocess.PIPE)
-            consumers.append(await asyncio.create_subprocess_exec(*command, name, address, **pipes))
-            stack.push_async_callback(consumers[-1].communicate)
-            stack.callback(consumers[-1].kill)
+        command = sys.executable, "-m", "tests.system.processes.test_frozen_consumers"
+        consumers = [
+            stack.enter_context(Process([*command, name, address], stdin=subprocess.PIPE))
+            for name in CALLERS
+        ]
 
         for frozen_s in [None, *FROZEN_S]:
             ports.append(ports.pop(0))
             async with serving(ports, address, strays):
-                wanted = [[port] for port in ports]
-                await until(lambda: [[i.port for i in v.instances] for v in views] == wanted)  # noqa: B023
+                await wait_until(
+                    lambda: (
+                        [[each.port for each in view.instances] for view in views]
+                        == [[port] for port in ports]
+                    ),
+                    "every service is registered at its new port",
+                )
                 await asyncio.sleep(frozen_s or 0)
                 for responses in await asyncio.gather(*map(post_to_all, consumers)):
                     for name, response in zip(SERVICES, responses, strict=True):

@@ -2,57 +2,58 @@
 
 import asyncio
 import json
-import subprocess
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import waypost
-from tests.system.processes.cluster import ClusterProcesses, linearizable
-from tests.unit.integrations.replicas import until
+from tests.support.process_cluster import ClusterProcesses, linearizable
+from tests.support.processes import Cli
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+CLOCK_TICK_S = 0.01
+"""The history has a resolution of 1 ms, so this pause separates two timestamps."""
 
 
-def printed(address: str, *words: str) -> list[dict]:
-    command = [sys.executable, "-m", "waypost", *words, "--server", address]
-    return list(map(json.loads, subprocess.check_output(command).splitlines()))
+async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> None:
+    async def run(address: str, *arguments: str) -> list[Any]:
+        result = await asyncio.to_thread(Cli(tmp_path).run, *arguments, server=address)
+        assert result.code == 0, result
+        return list(map(json.loads, result.out.splitlines()))
 
-
-async def test_it_is_the_same_after_a_restart_and_on_one_that_joined_by_a_snapshot(
-    tmp_path: Path,
-) -> None:
-    cluster = ClusterProcesses(tmp_path)
-    try:
-        a, b, _ = cluster.start().nodes.values()
-        async with waypost.connect(a.address, cache_dir=None, timeout=60) as registry:
+    with ClusterProcesses(tmp_path) as cluster:
+        a, b, _ = cluster.nodes.values()
+        async with waypost.connect(a.address, cache_dir=None, timeout=TIMEOUT_S) as registry:
             async with registry.register("orders", id="o-1", port=1) as registration:
                 await registration.set_health("warning", "no database")
-                then = datetime.now(UTC).isoformat()
-                await asyncio.sleep(0.01)
+                during_warning = datetime.now(UTC).isoformat()
+                await asyncio.sleep(CLOCK_TICK_S)
             meta = dict.fromkeys(map(str, range(60)), "x" * 500)
             for port in range(1, 41):
                 await asyncio.gather(
                     *(registry.register("big", port=port, meta=meta, ttl=0) for _ in range(20))
                 )
-        for node in cluster.nodes.values():  # a restart drops the log before the snapshot
-            await until(lambda node=node: list(node.directory.rglob("snap*.snap")))
-            node.kill()
-        cluster.start()
-        joined = cluster.join("d", a)
-        await cluster.until_members("abcd")
+        # A restart drops the log before the snapshot.
+        await wait_until(
+            lambda: all(any(node.directory.rglob("snap*.snap")) for node in cluster.nodes.values()),
+            "every node has written a snapshot",
+        )
+        cluster.stop()
+        joined = cluster.start().join("d", a)
+        await cluster.wait_for_members("abcd")
         for address in cluster.addresses:
             await linearizable(address, "orders")
-        first, *others = (
-            printed(each, "history", "orders", "--since", "2h") for each in cluster.addresses
-        )
 
-        assert others == [first] * 3
-        assert [(each["kind"], each["protocol"]) for each in first] == [
-            (kind, "native") for kind in ("up", "changed", "down")
+        first, *others = [
+            await run(address, "history", "orders", "--since", "2h")
+            for address in cluster.addresses
         ]
-        assert (
-            printed(joined.address, "resolve", "orders", "--at", then)[0]["instances"][0]["why"]
-            == "no database"
-        )
-        assert len(printed(b.address, "top")[0]["members"]) == 4
-    finally:
-        cluster.stop()
+        (past,) = await run(joined.address, "resolve", "orders", "--at", during_warning)
+        (top,) = await run(b.address, "top")
+
+    assert others == [first] * 3
+    assert [(each["kind"], each["protocol"]) for each in first] == [
+        (kind, "native") for kind in ("up", "changed", "down")
+    ]
+    assert past["instances"][0]["why"] == "no database"
+    assert len(top["members"]) == 4

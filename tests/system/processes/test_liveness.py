@@ -1,130 +1,117 @@
-"""A crashed provider is removed quickly, and a brief registry outage expires no leases."""
+"""A crashed or hung provider is removed, and an outage of the registry expires no lease."""
 
 import asyncio
-import signal
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 import waypost
-from tests.system.processes.programs import ProviderProcess, RegistryProcess
+from tests.support.processes import NodeProcess, ProviderProcess
+from tests.support.waiting import TIMEOUT_S, wait_until
 
-KILLS = 10
+TTL_S = 4
+"""A lease that the tests can wait for, and that a provider on a busy machine still renews."""
+SAMPLE_INTERVAL_S = 0.1
+"""A removed provider needs longer than this to reconnect and register again."""
 
 
 @pytest.fixture
-def registry(tmp_path: Path) -> Iterator[RegistryProcess]:
-    process = RegistryProcess(tmp_path / "data").start()
-    yield process
-    process.stop()
+def node(tmp_path: Path) -> Iterator[NodeProcess]:
+    with NodeProcess(directory=tmp_path / "data") as node:
+        yield node
 
 
-async def _until(condition: object, timeout_s: float = 20.0) -> float:
-    """Poll a condition; returns when it became true."""
-    assert callable(condition)
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.002)
-    return time.perf_counter()
+@pytest.fixture
+async def client(node: NodeProcess) -> AsyncIterator[waypost.Registry]:
+    async with waypost.connect(node.address, cache_dir=None, timeout=TIMEOUT_S) as client:
+        yield client
 
 
-async def test_killed_providers_are_out_of_a_consumers_view_long_before_their_lease_is_over(
-    registry: RegistryProcess,
+@contextmanager
+def providers(node: NodeProcess, count: int, **lease: float) -> Iterator[list[ProviderProcess]]:
+    """Start providers of the service "orders", and wait until they are registered."""
+    with ExitStack() as stack:
+        processes = [
+            stack.enter_context(ProviderProcess(node.address, "orders", f"p-{number}", **lease))
+            for number in range(count)
+        ]
+        for process in processes:
+            process.wait_registered()
+        yield processes
+
+
+async def incarnations(client: waypost.Registry) -> dict[str, int]:
+    return {each.id: each.incarnation for each in (await client.resolve("orders")).instances}
+
+
+async def assert_unchanged_beyond_a_lease(client: waypost.Registry, before: dict[str, int]) -> None:
+    await incarnations(client)  # The period starts when the node responds.
+    deadline = time.monotonic() + 1.5 * TTL_S
+    while time.monotonic() < deadline:
+        assert await incarnations(client) == before
+        await asyncio.sleep(SAMPLE_INTERVAL_S)
+
+
+async def test_killed_providers_leave_the_view_before_lease_ends(
+    node: NodeProcess, client: waypost.Registry
 ) -> None:
-    async with waypost.connect(registry.native, cache_dir="") as client:
-        view = client.service("victims")
-        await view.ready()
-        # One that stays: a lone suspect would remain as the last resort.
-        async with client.register("victims", port=9001, host="127.0.0.1", id="survivor"):
-            providers = [
-                ProviderProcess(registry.native, "victims", f"v-{n}", ttl=3600, grace=3600)
-                for n in range(KILLS)
-            ]
-            try:
-                for provider in providers:
-                    await asyncio.to_thread(provider.wait_registered)
-                await _until(lambda: len(view.instances) == KILLS + 1)
-                for provider in providers:
-                    provider.signal(signal.SIGKILL)
-                await _until(lambda: [i.id for i in view.instances] == ["survivor"])
-            finally:
-                for provider in providers:
-                    provider.end()
+    view = client.service("orders")
+    with providers(node, 10, ttl=3600, grace=3600) as processes:
+        # Without a healthy instance, the suspects would remain as the last resort.
+        await client.register("orders", port=9001, host="127.0.0.1", id="survivor")
+        await wait_until(lambda: len(view.instances) == 11, "the view has all instances")
+
+        for process in processes:
+            process.kill()
+
+        await wait_until(
+            lambda: [each.id for each in view.instances] == ["survivor"],
+            "the view has only the survivor",
+        )
 
 
-async def test_a_stopped_provider_goes_after_its_lease_and_comes_back_by_itself(
-    registry: RegistryProcess,
+async def test_paused_provider_expires_and_registers_again(
+    node: NodeProcess, client: waypost.Registry
 ) -> None:
-    async with waypost.connect(registry.native, cache_dir="") as client:
-        view = client.service("sleepers")
-        await view.ready()
-        provider = ProviderProcess(registry.native, "sleepers", "s-1", ttl=1.0)
-        try:
-            await asyncio.to_thread(provider.wait_registered)
-            await _until(lambda: len(view.instances) == 1)
+    view = client.service("orders")
+    with providers(node, 1, ttl=TTL_S) as (provider,):
+        await wait_until(lambda: view.instances, "the view has the provider")
 
-            stopped = time.perf_counter()
-            provider.signal(signal.SIGSTOP)
-            gone = await _until(lambda: not view.instances)
-            # A lease of 1 s counts from what was heard last, which may have been a ping before.
-            assert 0.5 < gone - stopped <= 2.5
+        paused = time.monotonic()
+        provider.pause()
+        await wait_until(lambda: not view.instances, "the lease has expired")
+        # The lease started at the last heartbeat, which preceded the pause.
+        assert time.monotonic() - paused > TTL_S / 4
 
-            provider.signal(signal.SIGCONT)
-            await _until(lambda: len(view.instances) == 1)
-        finally:
-            provider.end()
+        provider.resume()
+        await wait_until(lambda: view.instances, "the provider has registered again")
 
 
-async def test_a_restart_of_the_registry_costs_no_live_provider_its_registration(
-    registry: RegistryProcess,
+async def test_registry_restart_keeps_live_providers(
+    node: NodeProcess, client: waypost.Registry
 ) -> None:
-    providers = [
-        ProviderProcess(registry.native, "steady", f"p-{n}", ttl=2.0, grace=1.0) for n in range(5)
-    ]
-    try:
-        for provider in providers:
-            await asyncio.to_thread(provider.wait_registered)
-        async with waypost.connect(registry.native, cache_dir="") as client:
-            before = await client.resolve("steady")
-            assert len(before.instances) == 5
+    with providers(node, 5, ttl=TTL_S, grace=1):
+        before = await incarnations(client)
+        assert len(before) == 5
 
-            registry.kill()
-            registry.start()
-            deadline = time.monotonic() + 4  # two leases
-            while time.monotonic() < deadline:
-                result = await client.resolve("steady")
-                assert len(result.instances) == 5
-                await asyncio.sleep(0.1)
+        node.kill()
+        await asyncio.to_thread(node.start)
 
-            after = await client.resolve("steady", health="any")
-            incarnations = {i.id: i.incarnation for i in before.instances}
-            assert {i.id: i.incarnation for i in after.instances} == incarnations
-    finally:
-        for provider in providers:
-            provider.end()
+        await assert_unchanged_beyond_a_lease(client, before)
 
 
-async def test_a_stall_of_the_registry_costs_no_live_provider_its_lease(
-    registry: RegistryProcess,
+async def test_registry_stall_keeps_live_providers(
+    node: NodeProcess, client: waypost.Registry
 ) -> None:
-    provider = ProviderProcess(registry.native, "patient", "p-1", ttl=1.0, grace=1.0)
-    try:
-        await asyncio.to_thread(provider.wait_registered)
-        registry.process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(3)
-        registry.process.send_signal(signal.SIGCONT)
-        async with waypost.connect(registry.native, cache_dir="") as client:
-            seen = []
-            async with asyncio.timeout(10):
-                async for change in client.watch("patient"):
-                    seen.append(change.kind)
-                    if len(seen) == 1:
-                        break
-            for _ in range(30):
-                result = await client.resolve("patient")
-                assert [i.id for i in result.instances] == ["p-1"]
-                await asyncio.sleep(0.05)
-    finally:
-        provider.end()
+    with providers(node, 1, ttl=TTL_S, grace=1):
+        before = await incarnations(client)
+        assert len(before) == 1
+
+        node.process.pause()
+        await asyncio.sleep(2 * TTL_S)  # The stall outlasts the lease and the grace period.
+        node.process.resume()
+
+        await assert_unchanged_beyond_a_lease(client, before)

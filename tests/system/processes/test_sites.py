@@ -1,30 +1,30 @@
 """Tests for multiple sites, using real processes."""
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.system.processes.namespaces import enter
+from tests.support.namespaces import run_in_namespace
+from tests.support.processes import FREE_PORTS, Cli
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="the delay needs tap devices")
-def test_no_call_fails_when_a_link_is_cut_or_a_site_or_one_of_its_nodes_is_lost() -> None:
-    done = enter("tests.system.processes.three_sites", ["--changes", "20", "--cut", "6"])
+def test_calls_survive_loss_of_link_site_and_node() -> None:
+    result = run_in_namespace("tests.system.processes.three_sites", "--changes=20", "--cut=6")
 
-    assert done.returncode == 0
-    found = json.loads(done.stdout)
-    assert found["change_ms"]["p0"] >= 50
-    assert found["link_cut"]["kept"] == 1
-    assert found["link_cut"]["age_s"] >= 6
+    assert result.code == 0
+    report = json.loads(result.out)
+    assert report["change_ms"]["p0"] >= 50
+    assert report["link_cut"]["cached"] == 1
+    assert report["link_cut"]["age_s"] >= 6
     for fault in ("link_cut", "site_lost", "node_lost"):
-        assert found[fault]["calls"] > found[fault]["failed"] == 0, found
+        assert report[fault]["calls"] > report[fault]["failed"] == 0, report
 
 
 @pytest.mark.parametrize(
-    ("given", "output"),
+    ("site", "message"),
     [
         ("b", "NAME=HOST:PORT"),
         ("dc1=127.0.0.1:1", "--datacenter"),
@@ -34,9 +34,8 @@ def test_no_call_fails_when_a_link_is_cut_or_a_site_or_one_of_its_nodes_is_lost(
         ("b.c=127.0.0.1:1", "--site"),
     ],
 )
-def test_a_wrong_site_is_refused_with_a_remedy(given: str, output: str) -> None:
-    command = [sys.executable, "-m", "waypost", "serve", "--memory", "--site", given]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+def test_invalid_site_option_is_rejected(tmp_path: Path, site: str, message: str) -> None:
+    result = Cli(tmp_path).spawn("serve", *FREE_PORTS, "--memory", "--site", site)
 
-    assert output in done.stderr
-    assert "hidden" not in done.stderr
+    assert message in result.err
+    assert "hidden" not in result.err

@@ -4,15 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.processes.namespaces import enter
+from tests.support.namespaces import run_in_namespace
 
 
 @pytest.mark.prove
+@pytest.mark.timeout(400)
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="the delay needs tap devices")
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_writes_succeed_and_providers_stay_although_everything_is_slow(
-    engine: str, tmp_path: Path
-) -> None:
-    done = enter("tests.system.processes.slow_machines", [engine, str(tmp_path)])
+def test_failover_keeps_providers_on_slow_machines(engine: str, tmp_path: Path) -> None:
+    result = run_in_namespace("tests.system.processes.slow_machines", engine, tmp_path)
 
-    assert done.returncode == 0, done.stdout
+    assert result.code == 0, result.out

@@ -81,7 +81,7 @@ async def test_rolling_upgrade_and_rollback_lose_nothing(
             for release in (next_release, THIS_RELEASE):
                 for node in cluster.nodes.values():
                     await restart(cluster, node, release)
-                    await load.until_completed(25)
+                    await load.wait_for_responses(25)
                 if release is next_release:
                     await cause_snapshots(cluster, tmp_path)
             await load.stop()
@@ -89,8 +89,8 @@ async def test_rolling_upgrade_and_rollback_lose_nothing(
 
         assert [record.instance for record in after.records] == [before]
         assert not load.failed, load.failed[:5]
-        await load.look_at_all(cluster.addresses)
-        verdict = load.judge()
+        await load.read_all_services(cluster.addresses)
+        verdict = load.check_history()
         assert verdict.is_ok, describe_verdict(verdict)
         assert (await read_status(cluster.addresses[0]))[0].cluster_version == NEWEST
 

@@ -4,42 +4,34 @@
 
 Three nodes, a provider and a victim run on five simulated machines. The program prints, as JSON,
 the requests that the victim received and the output of each check. It must run in its own network
-namespace, which ``namespaces.enter`` provides.
+namespace, which ``run_in_namespace`` provides.
 """
 
+import contextlib
 import json
 import re
-import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from tests.system.processes.cluster import ClusterProcesses
-from tests.system.processes.namespaces import Network
+from tests.support.namespaces import Network
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import Process
+from tests.support.waiting import TIMEOUT_S, poll_until
 
 COUNT: Final = 9
-"""Checks of each kind: enough that each of the three nodes runs some."""
+"""The number of checks of each kind, which is enough for each of the three nodes to run some."""
 WEB_PORT: Final = 7000
-PATIENCE_S: Final = 60
-_SENDS: Final = """
-import sys, urllib.request
-for line in sys.stdin:
-    url, body = line.split(" ", 1)
-    urllib.request.urlopen(urllib.request.Request(url, body.encode(), method="PUT")).read()
-"""
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What came of it."""
-
     victim_requests: list[str]
-    """The paths for which the victim was asked."""
+    """The paths that the victim received."""
     outputs: dict[str, str]
-    """What each check says, by instance."""
+    """The output of each instance's check."""
 
 
 class _Nodes:
@@ -52,65 +44,52 @@ class _Nodes:
 
 def run(directory: Path) -> Outcome:
     """Register checks from the provider's machine and from the victim's, and wait for results."""
-    network = Network(["a", "b", "c", "provider", "victim"])
-    cluster = ClusterProcesses(directory, network=_Nodes(network))
-    logs = {name: directory / f"{name}-asked.log" for name in ("provider", "victim")}
-    servers = list[subprocess.Popen[bytes]]()
-    try:
-        for name, log in logs.items():
-            command = [*network.at(name), sys.executable, "-u", "-m", "http.server", str(WEB_PORT)]
-            with log.open("wb") as request:
-                servers.append(
-                    subprocess.Popen(command, cwd=directory, stderr=request, stdout=request)
-                )
-        http = cluster.start().nodes["a"].http
-        provider, victim = (network.hosts[name] for name in ("provider", "victim"))
+    with contextlib.ExitStack() as stack:
+        network = stack.enter_context(Network(["a", "b", "c", "provider", "victim"]))
+        serve = sys.executable, "-u", "-m", "http.server", str(WEB_PORT)
+        servers = {
+            name: stack.enter_context(Process([*network.at(name), *serve], cwd=directory))
+            for name in ("provider", "victim")
+        }
+        cluster = stack.enter_context(ClusterProcesses(directory, network=_Nodes(network)))
+        http = cluster.nodes["a"].http
+        provider, victim = (network.hosts[name] for name in servers)
         _register(network, "provider", http, "own", provider)
         _register(network, "provider", http, "attack", victim)
         _register(network, "victim", http, "theirs", victim)
-        outputs = _outputs(http)
-    finally:
-        cluster.stop()
-        for server in servers:
-            server.kill()
-            server.wait()
-        network.close()
-    paths = re.findall(r'"GET (\S+)', logs["victim"].read_text())
+        outputs = poll_until(lambda: _outputs(http), "every check has passed or was refused")
+        paths = re.findall(r'"GET (\S+)', servers["victim"].stop().err)
     return Outcome(sorted(set(paths)), outputs)
 
 
 def _register(network: Network, machine: str, http: str, name: str, target: str) -> None:
     """Register instances from a machine, each with a check of ``target``."""
-    lines = list[str]()
     for number in range(COUNT):
         url = f"http://{target}:{WEB_PORT}/?{name}"
         check = {"id": "c", "kind": "http", "target": url, "interval": 1}
         body = {"host": target, "port": WEB_PORT, "ttl": 0, "checks": [check]}
         path = f"/api/v1/services/web/instances/{name}-{number}"
-        lines.append(f"http://{http}{path} {json.dumps(body)}")
-    command = [*network.at(machine), sys.executable, "-c", _SENDS]
-    subprocess.run(command, input="\n".join(lines), text=True, check=True)
+        request = urllib.request.Request(
+            f"http://{http}{path}", json.dumps(body).encode(), method="PUT"
+        )
+        with network.inside(machine):
+            urllib.request.urlopen(request, timeout=TIMEOUT_S).close()
 
 
-def _outputs(http: str) -> dict[str, str]:
-    """What the checks say once each is decided."""
-    until_s = time.monotonic() + PATIENCE_S
-    while True:
-        outputs = dict[str, str]()
-        for name in ("own", "attack", "theirs"):
-            for number in range(COUNT):
-                path = f"/api/v1/services/web/instances/{name}-{number}/checks/c"
-                shown = _get(f"http://{http}{path}")
-                if shown["status"] == "passing" or "may not connect" in shown["output"]:
-                    outputs[f"{name}-{number}"] = shown["output"]
-        if len(outputs) == 3 * COUNT:
-            return outputs
-        assert time.monotonic() < until_s, f"undecided after {PATIENCE_S} s: {outputs}"
-        time.sleep(0.1)
+def _outputs(http: str) -> dict[str, str] | None:
+    """Return the output of every check, or None if one has neither passed nor been refused."""
+    outputs = dict[str, str]()
+    for name in ("own", "attack", "theirs"):
+        for number in range(COUNT):
+            state = _get(f"http://{http}/api/v1/services/web/instances/{name}-{number}/checks/c")
+            if state["status"] != "passing" and "may not connect" not in state["output"]:
+                return None
+            outputs[f"{name}-{number}"] = state["output"]
+    return outputs
 
 
 def _get(url: str) -> dict[str, Any]:
-    with urllib.request.urlopen(url, timeout=10) as response:
+    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
         return dict(json.load(response))
 
 

@@ -1,6 +1,6 @@
 """Check that a healthy cluster keeps its leader while other programs saturate the CPU.
 
-    python -m tests.system.processes.calm --engine raft --seconds 600 --hogs 4 --instances 100000
+    python -m tests.system.processes.stability --engine raft --seconds 600 --instances 100000
 
 The program prints the number of leader changes and the related log lines. It exits with code 1 if
 the leader changed at all.
@@ -11,16 +11,15 @@ import asyncio
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from tests.system.processes.cluster import ClusterProcesses, Session
+from tests.support.process_cluster import ClusterProcesses, RawConnection
+from tests.support.processes import Process
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
@@ -32,48 +31,48 @@ PER_SERVICE: Final = 1_000
 ROLE_CHANGE: Final = "waypost.consensus: In epoch"
 
 
-class Calm(msgspec.Struct, frozen=True):
-    """What was seen."""
+class Report(msgspec.Struct, frozen=True):
+    """The result of one run."""
 
     engine: str
     seconds: float
     hogs: int
     instances: int
     changes: int
-    """Of the leader; there should be none."""
+    """The number of leader changes, which should be 0."""
     output: list[str]
-    """By the nodes, about leaders and stalls."""
+    """The log lines about leaders and stalls."""
     sent: int
     failed: int
     longest_gap_ms: float
     verdict: str
 
 
-async def stay_calm(
+async def measure(
     engine: str, seconds: float, hogs: int, instances: int, directory: Path
-) -> Calm:
-    """Run a cluster under load beside so many hogs."""
-    cluster = ClusterProcesses(directory, "--engine", engine)
-    try:
-        await asyncio.to_thread(cluster.start)
-        await cluster.until_members("abc")
+) -> Report:
+    """Run a cluster under load while ``hogs`` processes spin."""
+    with ClusterProcesses(directory, "--engine", engine) as cluster:
+        await cluster.wait_for_members("abc")
         await _fill((await cluster.leader()).address, instances)
         before = {node.name: len(_log_lines(node.log)) for node in cluster.nodes.values()}
         leaders = _leaders(cluster)
         assert leaders, "No leader was found in the logs. Check whether the log format changed."
-        with _hogs(hogs):
+        with contextlib.ExitStack() as stack:
+            for _ in range(hogs):
+                stack.enter_context(Process([sys.executable, "-c", HOG]))
             load = SteadyLoad(cluster.addresses)
-            await load.until_completed(200)
-            start = load.last_led()
-            await asyncio.sleep(seconds)
-            end = load.last_led()
+            await load.wait_for_responses(200)
+            start = load.last_linearizable_ns()
+            await asyncio.sleep(seconds)  # The duration of the measurement.
+            end = load.last_linearizable_ns()
             await load.stop()
         output = [
             f"{line[:24]} {node.name}:{line[24:]}"
             for node in cluster.nodes.values()
             for line in _log_lines(node.log)[before[node.name] :]
         ]
-        return Calm(
+        return Report(
             engine,
             seconds,
             hogs,
@@ -83,21 +82,19 @@ async def stay_calm(
             load.sent,
             len(load.failed),
             round(load.gaps(start, end)[0] / 1e6, 1),
-            describe_verdict(load.judge()),
+            describe_verdict(load.check_history()),
         )
-    finally:
-        await asyncio.to_thread(cluster.stop)
 
 
 async def _fill(address: str, instances: int) -> None:
-    session = await Session.open(address)
+    connection = await RawConnection.open(address)
     for first in range(0, instances, PER_WRITE):
         commands = [
             Register(Instance(f"many-{number // PER_SERVICE}", f"i-{number}", "127.1.0.1", 8000))
             for number in range(first, min(instances, first + PER_WRITE))
         ]
-        await session.request(wire.WRITE, 2 + first, wire.encode(commands))
-    session.close()
+        await connection.request(wire.WRITE, 2 + first, wire.encode(commands))
+    connection.close()
 
 
 def _log_lines(log: Path) -> list[str]:
@@ -111,33 +108,21 @@ def _leaders(cluster: ClusterProcesses) -> set[str]:
     return {line.partition(ROLE_CHANGE)[2] for line in lines if "the leader is" in line}
 
 
-@contextlib.contextmanager
-def _hogs(count: int) -> Iterator[None]:
-    hogs = [subprocess.Popen([sys.executable, "-c", HOG]) for _ in range(count)]
-    try:
-        yield
-    finally:
-        for hog in hogs:
-            hog.kill()
-            hog.wait()
-
-
 def main() -> int:
-    """Run what the command line says."""
-    parser = argparse.ArgumentParser(prog="tests.system.processes.calm")
+    parser = argparse.ArgumentParser(prog="tests.system.processes.stability")
     parser.add_argument("--engine", choices=["raft", "paxos"], default="raft")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--hogs", type=int, default=2 * (os.cpu_count() or 1))
     parser.add_argument("--instances", type=int, default=0)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="waypost-calm-") as directory:
-        calm = asyncio.run(
-            stay_calm(
+    with tempfile.TemporaryDirectory(prefix="waypost-stability-") as directory:
+        report = asyncio.run(
+            measure(
                 options.engine, options.seconds, options.hogs, options.instances, Path(directory)
             )
         )
-    print(json.dumps(msgspec.to_builtins(calm), indent=2))
-    return 1 if calm.changes or calm.failed or calm.verdict != "ok" else 0
+    print(json.dumps(msgspec.to_builtins(report), indent=2))
+    return 1 if report.changes or report.failed or report.verdict != "ok" else 0
 
 
 if __name__ == "__main__":

@@ -1,18 +1,17 @@
 """Machines in network namespaces, on which an operator types the commands of the documentation."""
 
 import contextlib
-import ctypes
 import re
 import shlex
 import subprocess
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.system.cli.programs import WAYPOST, Result, World
-from tests.system.docs.runner import ROOT
-from tests.system.processes.namespaces import Network
+from tests.support.namespaces import Machines
+from tests.support.paths import ROOT
+from tests.support.processes import WAYPOST, Process, Result
+from tests.support.waiting import poll_until
 
 GUIDES = tuple(
     f"docs/how-to/{name}.md"
@@ -21,11 +20,9 @@ GUIDES = tuple(
 """The pages on which every section needs a test."""
 PAGES = (*GUIDES, "docs/how-to/runbook.md")
 DATA_DIR = "/var/lib/waypost/data"
-_CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
 _FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 _COMMAND = re.compile(r"^(?:\$ )?((?:waypost|curl) [^|&;>#\n]*)", re.MULTILINE)
 _FAILURES = {"NoQuorum", "MemberDown", "MemberBehind", "DiskFull", "ComponentDown"}
-_libc = ctypes.CDLL(None)
 
 
 def _read(page: str) -> str:
@@ -50,31 +47,19 @@ def commands(heading: str) -> list[str]:
     return [each.strip() for each in _COMMAND.findall(blocks(heading))]
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < deadline, "The condition was not met in time."
-        time.sleep(0.1)
-
-
-class Machines(contextlib.ExitStack):
+class GuideMachines(Machines):
     """Five machines for nodes. Each has a data directory that is named after the machine."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__()
-        assert _libc.unshare(_CLONE_NEWNS) == 0
-        subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+        super().__init__(directory, "abcde")
         self.enter_context(contextlib.chdir(directory))
-        self.world, self.network = World(directory), Network("abcde")
-        self.callback(self.network.close)
-        self.hosts = self.network.hosts
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
+        """The latest process of each machine's node."""
         self.started_with: dict[str, list[str]] = {}
         """The latest command line of each machine's node."""
         self.service = self.admin = ""
         """The connection strings of the service "orders" and of an admin."""
         self._text = " ".join(" ".join(map(_read, PAGES)).split())
-        self.callback(lambda: self.kill(*self.processes))
 
     def arguments(self, machine: str, command: str, *more: str) -> list[str]:
         """Adapt a documented command to these machines. Options in ``more`` take precedence."""
@@ -83,27 +68,17 @@ class Machines(contextlib.ExitStack):
         return [word for word in words if word != "NAME"] + list(more)
 
     def run(
-        self, machine: str, command: str, *more: str, code: int | None = 0, server: str = ""
+        self,
+        machine: str,
+        command: str,
+        *more: str,
+        code: int | None = 0,
+        server: str | None = None,
     ) -> Result:
         """Run a documented command on a machine, and check its exit code unless that is None."""
         result = self.call(machine, *self.arguments(machine, command, *more), server=server)
         assert code in (None, result.code), (command, result)
         return result
-
-    def call(self, machine: str, *arguments: str, server: str = "") -> Result:
-        """Run any command on a machine. It runs in this process, which saves the imports."""
-        with self._on(machine):
-            return self.world.run(*arguments, server=server or None)
-
-    @contextlib.contextmanager
-    def _on(self, machine: str) -> Iterator[None]:
-        path = Path(self.network.at(machine)[1].removeprefix("--net="))
-        with Path("/proc/self/ns/net").open("rb") as home, path.open("rb") as there:
-            assert _libc.setns(there.fileno(), _CLONE_NEWNET) == 0
-            try:
-                yield
-            finally:
-                _libc.setns(home.fileno(), _CLONE_NEWNET)
 
     # Nodes
 
@@ -115,19 +90,16 @@ class Machines(contextlib.ExitStack):
     def start(self, *machines: str, wrapper: Sequence[str] = ()) -> None:
         """Start nodes with their latest command lines, optionally through another program."""
         for name in machines:
-            with Path(f"{name}.log").open("wb") as log:
-                self.processes[name] = subprocess.Popen(
-                    [*self.network.at(name), *wrapper, *WAYPOST, *self.started_with[name]],
-                    env=self.world.env,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                )
+            arguments, command = self.started_with[name], [*wrapper, *WAYPOST]
+            log = Path(f"{name}.log")
+            log.unlink(missing_ok=True)
+            self.processes[name] = self.launch(
+                name, *arguments, command=command, log=log.absolute()
+            )
 
     def kill(self, *machines: str) -> None:
-        for process in map(self.processes.pop, machines):
-            process.kill()
-            process.wait()
+        for name in machines:
+            self.processes.pop(name).kill()
 
     def lose(self, *machines: str) -> None:
         """Kill nodes and erase their disks."""
@@ -139,16 +111,15 @@ class Machines(contextlib.ExitStack):
 
     def failure(self, machine: str) -> tuple[int, str]:
         """Wait until a node exits without having been ready, and return its exit code and log."""
-        code = self.processes[machine].wait(40)
+        code = self.processes[machine].wait().code
         assert '"ready"' not in self.log(machine)
         return code, self.log(machine)
 
     def move(self, machine: str, host: str) -> None:
         """Give a machine another IP address."""
         self.hosts[machine] = host
-        for change in (["flush"], ["add", f"{host}/24"]):
-            command = [*self.network.at(machine), "ip", "addr", *change, "dev", "eth0"]
-            subprocess.run(command, check=True)
+        self.network.ip(machine, "addr flush dev eth0")
+        self.network.ip(machine, f"addr add {host}/24 dev eth0")
 
     # Observations
 
@@ -159,7 +130,7 @@ class Machines(contextlib.ExitStack):
         status = self.run(machine, "waypost status", code=None).json
         return {each["kind"] for each in status["problems"]}
 
-    def until_healthy(self, names: str = "abc") -> None:
+    def wait_for_health(self, names: str = "abc") -> None:
         """Wait until exactly these members vote at their current addresses, on every member."""
         expected = {name: f"{self.hosts[name]}:8300" for name in names}
         alone = {names: ""}  # A restored node stores its address when a second node joins.
@@ -170,21 +141,24 @@ class Machines(contextlib.ExitStack):
             voters = {each["name"]: each["address"] for each in members if each["votes"]}
             return voters in (expected, alone) and all(each["role"] != "away" for each in members)
 
-        until(lambda: all(map(is_healthy, names)))
+        poll_until(lambda: all(map(is_healthy, names)), f"the members are {expected}")
         # A restored node reports the other nodes in its --cluster until they have joined.
         failures = _FAILURES if len(names) > 1 else _FAILURES - {"MemberDown"}
-        until(lambda: not any(self.problems(name) & failures for name in names))
+        poll_until(
+            lambda: not any(self.problems(name) & failures for name in names),
+            "no member reports a failure",
+        )
 
     def register(self, instance_id: str, machine: str = "a") -> None:
         """Register an instance with the service's original token and fingerprint."""
         server = re.sub(r"@[^#]*", f"@{self.hosts[machine]}", self.service)
         options = ("--host", "127.1.0.1", "--port", "80", "--ttl", "0", "--id", instance_id)
-        result = self.world.run("register", "orders", *options, server=server)
+        result = self.cli.run("register", "orders", *options, server=server)
         assert result.code == 0, result
 
     def require_intact(self, names: str = "abc") -> None:
         """Check that every member has the first instance and accepts the service's writes."""
-        self.until_healthy(names)
+        self.wait_for_health(names)
         for name in names:
             self.register(f"by-{name}", name)
             assert '"first"' in self.call(name, "resolve", "orders").out
