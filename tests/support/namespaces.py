@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from tests.support.processes import WAYPOST, Cli, Process, Result
-from tests.support.terminal import Terminal
+from tests.support.terminal import Terminal, start_on_terminal
 
 BRIDGE: Final = "hub"
 GATEWAY: Final = "10.77.0.254"
@@ -182,5 +182,5 @@ class Machines(contextlib.ExitStack):
 
     def terminal(self, machine: str, *arguments: str) -> Terminal:
         """Start a command on a terminal of a machine."""
-        command = [*self.network.at(machine), *WAYPOST, *arguments]
-        return self.enter_context(Terminal(command, self.cli.env))
+        at = self.network.at(machine)
+        return self.enter_context(start_on_terminal(self.cli, *arguments, at=at))

@@ -6,7 +6,7 @@ import pty
 import termios
 from collections.abc import Mapping, Sequence
 
-from tests.support.processes import ANSI, Process
+from tests.support.processes import ANSI, WAYPOST, Cli, Process
 
 
 class Terminal(Process):
@@ -31,3 +31,10 @@ class Terminal(Process):
 
     def _decode(self, data: bytearray) -> str:
         return ANSI.sub("", super()._decode(data))
+
+
+def start_on_terminal(
+    cli: Cli, *arguments: str, server: str | None = None, at: Sequence[str] = ()
+) -> Terminal:
+    """Start a ``waypost`` command on a terminal. ``at`` is a prefix of the command."""
+    return Terminal([*at, *WAYPOST, *arguments], cli.env_for(server))

@@ -4,20 +4,21 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.system.cli.programs import World
+from tests.support.processes import Cli
+from tests.support.waiting import TIMEOUT_S
 from waypost._client.blocking import BlockingRegistry
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+def cli(tmp_path: Path) -> Cli:
+    return Cli(tmp_path)
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
-    """The native address of a registry that a module uses: each test has services of its own."""
+    """Return the native address of a node that a module shares. Tests use different services."""
     thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.server.native_address
     thread.stop()
@@ -25,5 +26,5 @@ def server() -> Iterator[str]:
 
 @pytest.fixture
 def registry(server: str) -> Iterator[BlockingRegistry]:
-    with waypost.connect(server, cache_dir=None) as client:
+    with waypost.connect(server, cache_dir=None, timeout=TIMEOUT_S) as client:
         yield client

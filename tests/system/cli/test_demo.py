@@ -1,3 +1,6 @@
+"""Tests for ``waypost demo``."""
+
+import contextlib
 import os
 import re
 import signal
@@ -8,26 +11,41 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cli.programs import Running, Terminal, World, eventually, relatives
+from tests.support.processes import WAYPOST, Cli, is_alive, run_process
+from tests.support.terminal import start_on_terminal
+from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._cli.demo.apis_scenario import ClientObservations, missing_clients
 from waypost._cli.demo.ledger import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+DEMO_TIMEOUT_S = 4 * TIMEOUT_S
+"""A demo has a dozen steps, most of which start a process."""
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+    pytest.mark.timeout(300),
+]
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    world = World(tmp_path)
-    world.env["TMPDIR"] = str(tmp_path)
-    return world
+def cli(tmp_path: Path) -> Cli:
+    cli = Cli(tmp_path)
+    cli.env["TMPDIR"] = str(tmp_path)
+    return cli
 
 
-def wait_for_line(demo: Running, text: str) -> str:
-    while text not in (line := demo.text_line()):
-        pass
-    return line
+def demo_processes(cli: Cli) -> dict[int, str]:
+    """Return the command line of every process that has inherited the test's environment."""
+    mark = f"XDG_CACHE_HOME={cli.env['XDG_CACHE_HOME']}\0".encode()
+    commands: dict[int, str] = {}
+    for process in Path("/proc").iterdir():
+        if process.name.isdigit() and is_alive(int(process.name)):
+            with contextlib.suppress(OSError):  # The process has just exited.
+                if mark in (process / "environ").read_bytes():
+                    command = (process / "cmdline").read_bytes().replace(b"\0", b" ")
+                    commands[int(process.name)] = command.decode()
+    return commands
 
 
 @pytest.mark.parametrize(
@@ -42,39 +60,36 @@ def wait_for_line(demo: Running, text: str) -> str:
         pytest.param(["demo", "apis"], "Drain: fastest and slowest API", marks=pytest.mark.prove),
     ],
 )
-def test_every_check_of_the_demo_holds_and_it_leaves_nothing_behind(
-    world: World, tmp_path: Path, arguments: list[str], measured: str
+def test_demo_passes_and_cleans_up(
+    cli: Cli, tmp_path: Path, arguments: list[str], measured: str
 ) -> None:
-    world.env |= {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "http://127.0.0.1:1"}
+    cli.env |= {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "http://127.0.0.1:1"}
 
-    done = world.spawn(*arguments, timeout=100)
+    result = run_process([*WAYPOST, *arguments], env=cli.env, timeout_s=DEMO_TIMEOUT_S)
 
-    assert done.code == 0, done.out
-    assert done.err == ""
-    assert "\x1b" not in done.out
-    assert "FAILED" not in done.out
-    held = re.search(r"(\d+) of (\d+) checks passed", done.out)
-    assert held is not None
-    assert held[1] == held[2]
-    assert int(held[1]) >= 10
-    assert measured in done.out
-    assert relatives(world) == {}
+    assert result.code == 0, result.out
+    assert result.err == ""
+    assert "\x1b" not in result.out
+    assert "FAILED" not in result.out
+    summary = re.search(r"(\d+) of (\d+) checks passed", result.out)
+    assert summary is not None
+    assert summary[1] == summary[2]
+    assert int(summary[1]) >= 10
+    assert measured in result.out
+    assert demo_processes(cli) == {}
     assert list(tmp_path.glob("waypost-demo-*")) == []
 
 
-def test_on_a_terminal_the_shares_move_and_an_interrupted_demo_leaves_nothing_behind(
-    world: World, tmp_path: Path
-) -> None:
-    def look(terminal: Terminal) -> None:
-        terminal.wait_for("━━━━")
-        assert len(relatives(world)) >= 3
-        terminal.process.send_signal(signal.SIGINT)
+def test_interrupted_demo_on_a_terminal_cleans_up(cli: Cli, tmp_path: Path) -> None:
+    with start_on_terminal(cli, "demo") as terminal:
+        terminal.wait_for_stdout("━━━━")
+        assert len(demo_processes(cli)) >= 3
+        terminal.send_signal(signal.SIGINT)
+        result = terminal.wait()
 
-    ended = world.on_a_terminal("demo", then=look)
-
-    assert ended.code == 130
-    assert "Traceback" not in ended.err
-    assert relatives(world) == {}
+    assert result.code == 130
+    assert "Traceback" not in result.err
+    assert demo_processes(cli) == {}
     assert list(tmp_path.glob("waypost-demo-*")) == []
 
 
@@ -86,99 +101,97 @@ def test_on_a_terminal_the_shares_move_and_an_interrupted_demo_leaves_nothing_be
         pytest.param(["demo", "apis"], "3. ", signal.SIGTERM, marks=pytest.mark.prove),
     ],
 )
-def test_a_demo_that_is_told_to_end_leaves_nothing_behind(
-    world: World, tmp_path: Path, arguments: list[str], line: str, number: int
+def test_signaled_demo_cleans_up(
+    cli: Cli, tmp_path: Path, arguments: list[str], line: str, number: int
 ) -> None:
-    with world.running(*arguments) as demo:
-        wait_for_line(demo, line)
-        assert len(relatives(world)) >= 3
-        demo.send(number)
-        ended = demo.finish()
+    with cli.start(*arguments) as demo:
+        demo.wait_for_stdout(line)
+        assert len(demo_processes(cli)) >= 3
+        demo.send_signal(number)
+        result = demo.wait(DEMO_TIMEOUT_S)
 
-    assert ended.code == 130
-    assert "Traceback" not in ended.err
-    assert relatives(world) == {}
+    assert result.code == 130
+    assert "Traceback" not in result.err
+    assert demo_processes(cli) == {}
     assert list(tmp_path.glob("waypost-demo-*")) == []
 
 
 @pytest.mark.prove
-def test_a_demo_of_a_cluster_that_loses_its_majority_does_not_pass(world: World) -> None:
-    with world.running("demo", "cluster") as demo:
-        wait_for_line(demo, "two providers")
-        members = [pid for pid, command in relatives(world).items() if " serve " in command]
-        demo.send(signal.SIGSTOP)  # it ends the others as soon as it sees that one has died
+def test_cluster_demo_fails_without_a_majority(cli: Cli) -> None:
+    with cli.start("demo", "cluster") as demo:
+        demo.wait_for_stdout("two providers")
+        members = [pid for pid, command in demo_processes(cli).items() if " serve " in command]
+        demo.send_signal(signal.SIGSTOP)  # Otherwise, it would stop after the first kill.
         for pid in sorted(members)[:2]:
             os.kill(pid, signal.SIGKILL)
-        demo.send(signal.SIGCONT)
-        ended = demo.finish(90)
+        demo.send_signal(signal.SIGCONT)
+        result = demo.wait(DEMO_TIMEOUT_S)
 
-    assert ended.code == 5
-    assert "The demo stopped" in ended.err
-    assert relatives(world) == {}
+    assert result.code == 5
+    assert "The demo stopped" in result.err
+    assert demo_processes(cli) == {}
 
 
 @pytest.mark.prove
-def test_a_demo_of_the_apis_does_not_pass_when_one_of_them_does_not_see_a_change(
-    world: World,
+def test_apis_demo_fails_if_a_client_misses_a_change(
+    cli: Cli,
 ) -> None:
-    with world.running("demo", "apis") as demo:
-        wait_for_line(demo, "6. Kill by-native")
-        (client,) = [pid for pid, what in relatives(world).items() if "api_clients dns " in what]
-        wait_for_line(demo, "7. Restart by-native")
+    with cli.start("demo", "apis") as demo:
+        demo.wait_for_stdout("6. Kill by-native")
+        (client,) = [
+            pid for pid, command in demo_processes(cli).items() if "api_clients dns " in command
+        ]
+        demo.wait_for_stdout("7. Restart by-native")
         os.kill(client, signal.SIGKILL)
-        ended = demo.finish(60)
+        result = demo.wait(DEMO_TIMEOUT_S)
 
-    assert ended.code == 5, ended
+    assert result.code == 5, result
     assert (
         "FAILED  Every API returns all three providers (after 15 s, DNS returns by-consul)"
-        in ended.out
+        in result.out
     )
-    assert relatives(world) == {}
+    assert demo_processes(cli) == {}
 
 
 @pytest.mark.prove
-def test_a_demo_of_the_apis_stops_when_its_registry_does(world: World) -> None:
-    with world.running("demo", "apis") as demo:
-        wait_for_line(demo, "4. Pass the health check")
-        (registry,) = [pid for pid, what in relatives(world).items() if " serve " in what]
-        wait_for_line(demo, "5. Drain by-eureka")
+def test_apis_demo_fails_if_its_registry_dies(cli: Cli) -> None:
+    with cli.start("demo", "apis") as demo:
+        demo.wait_for_stdout("4. Pass the health check")
+        (registry,) = [pid for pid, command in demo_processes(cli).items() if " serve " in command]
+        demo.wait_for_stdout("5. Drain by-eureka")
         os.kill(registry, signal.SIGKILL)
-        ended = demo.finish(90)
+        result = demo.wait(DEMO_TIMEOUT_S)
 
-    assert ended.code == 5, ended
-    assert "FAILED" in ended.out or "The demo stopped" in ended.err
-    assert relatives(world) == {}
+    assert result.code == 5, result
+    assert "FAILED" in result.out or "The demo stopped" in result.err
+    assert demo_processes(cli) == {}
 
 
-def test_client_view_is_timed_from_the_change_and_only_while_current() -> None:
+def test_client_view_is_timed_from_the_change() -> None:
     output = '{"sees": ["h:1"]}\n{"sees": ["h:2"]}\n{"sees": ["h:1", "h:2"]}\n'
-    process = subprocess.Popen(
-        [sys.executable, "-c", f"print({output!r}, end='')"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    with process:
+    command = [sys.executable, "-c", f"print({output!r}, end='')"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         client = DemoProcess("client", process)
         client.ready = {"sees": []}
         began = time.monotonic()
-        seen = ClientObservations(client, {"h:1": "one", "h:2": "two"})
-        eventually(lambda: len(seen.now) == 2, "for all that it says")
+        observed = ClientObservations(client, {"h:1": "one", "h:2": "two"})
+        poll_until(lambda: len(observed.now) == 2, "the client has reported both instances")
 
-    at = seen.first(frozenset({"one", "two"}), began)
+    at = observed.first(frozenset({"one", "two"}), began)
     assert at is not None
     assert at > began
-    assert seen.first(frozenset({"one", "two"}), at + 1) == at + 1
-    assert seen.first(frozenset({"one"}), began) is None
-    assert seen.first(frozenset(), began) is None
+    assert observed.first(frozenset({"one", "two"}), at + 1) == at + 1
+    assert observed.first(frozenset({"one"}), began) is None
+    assert observed.first(frozenset(), began) is None
 
 
-def test_a_client_that_is_not_installed_is_asked_for_once() -> None:
+def test_missing_client_packages_are_listed_once() -> None:
     assert missing_clients() == ""
     packages = {"click": "click", "no-such-client": "'it[all]'", "nor-this-one": "'it[all]'"}
     assert missing_clients(packages) == "'it[all]'"
 
 
-def test_a_watcher_that_is_told_twice_or_not_at_all_is_found_out() -> None:
+def test_ledger_finds_repeated_missing_and_reordered_changes() -> None:
     acknowledged = {"a", "b", "c"}
 
     assert find_violations([(1, "a"), (2, "b"), (3, "c")], acknowledged) == ""
@@ -188,24 +201,24 @@ def test_a_watcher_that_is_told_twice_or_not_at_all_is_found_out() -> None:
 
 
 @pytest.mark.prove
-def test_a_demo_that_goes_wrong_says_so_and_does_not_pass(world: World) -> None:
-    with world.running("demo") as demo:
-        wait_for_line(demo, "hello-")
-        eventually(lambda: len(relatives(world)) >= 4, "for both providers")
-        (registry,) = [pid for pid, command in relatives(world).items() if " serve " in command]
+def test_demo_fails_if_its_registry_dies(cli: Cli) -> None:
+    with cli.start("demo") as demo:
+        demo.wait_for_stdout("hello-")
+        poll_until(lambda: len(demo_processes(cli)) >= 4, "both providers run")
+        (registry,) = [pid for pid, command in demo_processes(cli).items() if " serve " in command]
         os.kill(registry, signal.SIGKILL)
-        ended = demo.finish(60)
+        result = demo.wait(DEMO_TIMEOUT_S)
 
-    assert ended.code == 5
-    assert "FAILED" in ended.out or "The demo stopped" in ended.err
-    assert relatives(world) == {}
+    assert result.code == 5
+    assert "FAILED" in result.out or "The demo stopped" in result.err
+    assert demo_processes(cli) == {}
 
 
-def test_a_check_that_does_not_hold_is_remembered(capsys: pytest.CaptureFixture[str]) -> None:
+def test_screen_records_a_failed_check(capsys: pytest.CaptureFixture[str]) -> None:
     screen = DemoScreen()
     screen.check("the sky is blue", True)
     screen.check("the moon is near", False, "measured 384400 km")
-    screen.end(1.0, "and so on")
+    screen.end(1.0, "next steps")
 
     shown = capsys.readouterr().out
     assert screen.broken == ["the moon is near (measured 384400 km)"]

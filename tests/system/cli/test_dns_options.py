@@ -23,18 +23,18 @@ def parsed_options(*arguments: str) -> dict[str, Any]:
     return received
 
 
-def test_without_a_word_it_listens_on_8600_keeps_nothing_and_forwards_nothing() -> None:
+def test_defaults_are_port_8600_without_ttl_or_forwarding() -> None:
     apis = parsed_options()
 
     assert apis["dns_port"] == 8600
     assert (apis["dns"].ttl_s, apis["dns"].ttls_s, apis["dns"].forward) == (0, {}, ())
 
 
-def test_a_api_that_is_left_out_has_no_port() -> None:
+def test_disabled_api_has_no_port() -> None:
     assert parsed_options("--without", "dns", "--dns-port", "53")["dns_port"] is None
 
 
-def test_ttls_are_for_all_or_for_one_service() -> None:
+def test_ttl_applies_to_all_services_or_to_one() -> None:
     settings = parsed_options("--dns-ttl", "2,orders=10,team-a/orders=0")["dns"]
 
     assert settings.ttl_of("billing") == 2
@@ -51,9 +51,7 @@ def test_ttls_are_for_all_or_for_one_service() -> None:
         ("[2001:db8::1]:5353", ("2001:db8::1", 5353)),
     ],
 )
-def test_a_server_to_forward_to_is_an_address_with_or_without_a_port(
-    address: str, server: tuple[str, int]
-) -> None:
+def test_forwarder_port_defaults_to_53(address: str, server: tuple[str, int]) -> None:
     assert parsed_options("--dns-forward", f"{address},127.0.0.1:54")["dns"].forward == (
         server,
         ("127.0.0.1", 54),

@@ -1,3 +1,5 @@
+"""Tests for the entry point of the ``waypost`` command."""
+
 import json
 import subprocess
 import sys
@@ -5,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ports import free_ports
-from tests.system.cli.programs import WAYPOST, World, eventually
+from tests.support.processes import Cli, NodeProcess
 from waypost import __version__
 from waypost._cli.main import COMMANDS
 
@@ -15,17 +16,19 @@ HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgsp
 
 def imported_by(code: str) -> set[str]:
     code += "; import sys, json; print(json.dumps(sorted(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    return set(json.loads(done.stdout.splitlines()[-1]))
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    return set(json.loads(result.stdout.splitlines()[-1]))
 
 
-def test_the_version_is_told_without_importing_anything_heavy() -> None:
+def test_version_imports_no_heavy_module() -> None:
     code = "import sys; sys.argv[1:] = ['--version']; from waypost._cli.main import main; main()"
 
     assert not imported_by(code) & set(HEAVY)
 
 
-def test_a_client_command_never_imports_a_server() -> None:
+def test_client_commands_import_no_server_module() -> None:
     servers = ("serve", "agent", "bench", "demo")
     clients = [COMMANDS[name] for name in COMMANDS if name not in servers]
     modules = {command.partition(":")[0] for command in clients}
@@ -34,28 +37,28 @@ def test_a_client_command_never_imports_a_server() -> None:
     assert not imported_by(code) & {"httptools", "starlette", "httpx2", "uvloop"}
 
 
-def test_python_m_waypost_is_waypost(world: World) -> None:
-    done = world.spawn("--version")
+def test_module_entry_point_prints_the_version(cli: Cli) -> None:
+    result = cli.spawn("--version")
 
-    assert done.code == 0
-    assert done.out.startswith(f"waypost {__version__}")
+    assert result.code == 0
+    assert result.out.startswith(f"waypost {__version__}")
 
 
-def test_the_help_lists_every_command(world: World) -> None:
-    done = world.run("--help")
+def test_help_lists_every_command(cli: Cli) -> None:
+    result = cli.run("--help")
 
-    assert done.code == 0
+    assert result.code == 0
     for name in COMMANDS:
-        assert f"\n  {name} " in done.out
+        assert f"\n  {name} " in result.out
 
 
 @pytest.mark.parametrize(("group", "command"), [((), "serve"), (("cluster",), "status")])
 def test_group_without_subcommand_prints_help(
-    world: World, group: tuple[str, ...], command: str
+    cli: Cli, group: tuple[str, ...], command: str
 ) -> None:
-    done = world.run(*group)
+    result = cli.run(*group)
 
-    assert f"\n  {command} " in done.out + done.err
+    assert f"\n  {command} " in result.out + result.err
 
 
 @pytest.mark.parametrize(
@@ -72,64 +75,44 @@ def test_group_without_subcommand_prints_help(
         ("register", "web", "--port", "0"),
     ],
 )
-def test_a_wrong_command_line_is_told_in_one_line_and_never_taken_for_an_answer(
-    world: World, arguments: tuple[str, ...]
-) -> None:
-    done = world.run(*arguments)
+def test_usage_error_is_one_line_on_stderr(cli: Cli, arguments: tuple[str, ...]) -> None:
+    result = cli.run(*arguments)
 
-    assert done.code == 64
-    assert done.out == ""
-    assert len(done.err.splitlines()) == 1
-    assert done.err.startswith("waypost: ")
+    assert result.code == 64
+    assert result.out == ""
+    assert len(result.err.splitlines()) == 1
+    assert result.err.startswith("waypost: ")
 
 
-def test_no_registry_is_told_with_its_address_and_what_to_do(world: World) -> None:
-    done = world.run("services", server="127.0.0.1:1")
+def test_unreachable_registry_error_has_address_and_remedy(cli: Cli) -> None:
+    result = cli.run("services", server="127.0.0.1:1")
 
-    assert done.code == 3
-    assert done.err.startswith("waypost: Cannot list the services at 127.0.0.1:1. ")
-    assert "waypost serve" in done.err
-
-
-def test_an_error_is_json_when_json_was_asked_for(world: World) -> None:
-    done = world.run("services", "--json", server="127.0.0.1:1")
-
-    assert done.code == 3
-    assert done.error["code"] == "unavailable"
-    assert done.error["retryable"] is True
-    assert done.error["server"] == "127.0.0.1:1"
+    assert result.code == 3
+    assert result.err.startswith("waypost: Cannot list the services at 127.0.0.1:1. ")
+    assert "waypost serve" in result.err
 
 
-def test_the_option_names_the_registry_rather_than_the_environment(
-    world: World, server: str
-) -> None:
-    assert world.run("status", "--server", server, server="127.0.0.1:1").code == 0
+def test_json_option_formats_errors_as_json(cli: Cli) -> None:
+    result = cli.run("services", "--json", server="127.0.0.1:1")
+
+    assert result.code == 3
+    assert result.error["code"] == "unavailable"
+    assert result.error["retryable"] is True
+    assert result.error["server"] == "127.0.0.1:1"
 
 
-def test_a_registry_serves_although_it_was_started_without_any_output(
-    world: World, tmp_path: Path
-) -> None:
-    """Its sockets would take the numbers of the missing streams."""
-    serve = [*WAYPOST, "serve", "--data-dir", str(tmp_path / "data"), "--http-port", "0"]
-    port = free_ports(1)[0]
-    process = subprocess.Popen(
-        [
-            "sh",
-            "-c",
-            'exec "$@" <&- >&- 2>&-',
-            "sh",
-            *serve,
-            "--port",
-            str(port),
-            "--dns-port",
-            "0",
-        ],
-        env=world.env,
-    )
-    try:
-        eventually(
-            lambda: world.run("status", server=f"127.0.0.1:{port}").code == 0, "for it to answer"
+def test_server_option_overrides_the_environment(cli: Cli, server: str) -> None:
+    assert cli.run("status", "--server", server, server="127.0.0.1:1").code == 0
+
+
+def test_node_serves_with_closed_standard_streams(cli: Cli, tmp_path: Path) -> None:
+    """The node's sockets must not take the descriptors of the missing streams."""
+    without_streams = "sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"
+    node = NodeProcess(directory=tmp_path / "data", at=without_streams)
+    node.begin()
+    with node.process:
+        node.process.expect(
+            lambda: cli.run("status", server=node.address).code == 0, "the node responds"
         )
-    finally:
-        process.terminate()
-    assert process.wait(20) == 0
+
+        assert node.stop().code == 0

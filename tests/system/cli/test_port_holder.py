@@ -1,3 +1,5 @@
+"""Tests for finding the process that listens on a port."""
+
 import os
 import socket
 import sys
@@ -20,8 +22,8 @@ def proc_with(tmp_path: Path, *, state: str = "0A", port: int = 8300, inode: int
     return tmp_path
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
-def test_the_process_that_listens_is_found_by_its_socket() -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_listener_is_found_by_its_socket() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         holder = find_holder(listener.getsockname()[1])
 
@@ -30,27 +32,27 @@ def test_the_process_that_listens_is_found_by_its_socket() -> None:
     assert "python" in holder.command
 
 
-def test_its_command_is_told(tmp_path: Path) -> None:
+def test_holder_is_described_by_pid_and_command(tmp_path: Path) -> None:
     assert str(find_holder(8300, proc_with(tmp_path))) == "process 42 (redis-server *:8300)"
 
 
-def test_a_connection_is_not_a_listener(tmp_path: Path) -> None:
+def test_established_connection_is_ignored(tmp_path: Path) -> None:
     assert find_holder(8300, proc_with(tmp_path, state="01")) is None
 
 
-def test_another_port_is_another_port(tmp_path: Path) -> None:
+def test_listener_on_another_port_is_ignored(tmp_path: Path) -> None:
     assert find_holder(8301, proc_with(tmp_path)) is None
 
 
-def test_a_process_that_hides_its_descriptors_is_not_named(tmp_path: Path) -> None:
+def test_process_with_hidden_descriptors_is_not_found(tmp_path: Path) -> None:
     assert find_holder(8300, proc_with(tmp_path, inode=778)) is None
 
 
-def test_a_system_without_proc_tells_nothing(tmp_path: Path) -> None:
+def test_no_holder_is_found_without_proc(tmp_path: Path) -> None:
     assert find_holder(8300, tmp_path / "nothing") is None
 
 
-def test_a_long_command_is_cut(tmp_path: Path) -> None:
+def test_long_command_is_truncated(tmp_path: Path) -> None:
     proc = proc_with(tmp_path)
     (proc / "42" / "cmdline").write_bytes(b"x" * 500)
 

@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.ports import free_ports
-from tests.system.cli.programs import Running, World, eventually
+from tests.support.ports import free_port
+from tests.support.processes import Cli, Process
+from tests.support.waiting import poll_until
 from waypost._cli.register.connections import Connection, count_busy
 from waypost._cli.register.load import open_requests
 
@@ -37,7 +38,7 @@ ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 
 
 class Wrapped(NamedTuple):
-    wrapper: Running
+    wrapper: Process
     port: int
 
     def begin_request(self) -> socket.socket:
@@ -52,11 +53,11 @@ def set_metrics(folder: Path, status: int, running: int = 0) -> None:
 
 
 @contextmanager
-def wrapped(world: World, server: str, folder: Path, *options: str) -> Iterator[Wrapped]:
-    (port,) = free_ports(1)
+def wrapped(cli: Cli, server: str, folder: Path, *options: str) -> Iterator[Wrapped]:
+    port = free_port()
     arguments = ("register", "slow", "--host", "127.0.0.1", "--port", str(port), "--linger", "0")
     command = (sys.executable, "-c", PROGRAM, str(port), str(folder))
-    with world.running(
+    with cli.start(
         *arguments, "--drain", "100s", *options, "--", *command, server=server
     ) as wrapper:
         yield Wrapped(wrapper, port)
@@ -64,52 +65,50 @@ def wrapped(world: World, server: str, folder: Path, *options: str) -> Iterator[
 
 @pytest.mark.parametrize("options", [(), ("--load-from", "/")], ids=["no metrics", "bad metrics"])
 def test_shutdown_waits_for_a_request(
-    world: World, server: str, tmp_path: Path, options: tuple[str, ...]
+    cli: Cli, server: str, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     set_metrics(tmp_path, 500)
-    with wrapped(world, server, tmp_path, *options) as program:
-        program.wrapper.wait_for_error("Registered")
+    with wrapped(cli, server, tmp_path, *options) as program:
+        program.wrapper.wait_for_stderr("Registered")
         with program.begin_request() as client:
-            program.wrapper.send(signal.SIGTERM)
-            program.wrapper.wait_for_error("active connection")
+            program.wrapper.send_signal(signal.SIGTERM)
+            program.wrapper.wait_for_stderr("active connection")
             client.sendall(b"done\n")
             assert client.recv(100) == b"done\n"
-        assert "may be cut" not in program.wrapper.finish().err
+        assert "may be cut" not in program.wrapper.wait().err
 
 
-def test_metrics_delay_registration_and_shutdown(world: World, server: str, tmp_path: Path) -> None:
+def test_metrics_delay_registration_and_shutdown(cli: Cli, server: str, tmp_path: Path) -> None:
     set_metrics(tmp_path, 503)
-    with wrapped(world, server, tmp_path, "--load-from", "/") as program:
-        program.wrapper.wait_for_error("once it has loaded its model")
+    with wrapped(cli, server, tmp_path, "--load-from", "/") as program:
+        program.wrapper.wait_for_stderr("once it has loaded its model")
         set_metrics(tmp_path, 200, running=2)
-        program.wrapper.wait_for_error("Registered")
-        program.wrapper.send(signal.SIGTERM)
-        program.wrapper.wait_for_error("2 requests in flight")
+        program.wrapper.wait_for_stderr("Registered")
+        program.wrapper.send_signal(signal.SIGTERM)
+        program.wrapper.wait_for_stderr("2 requests in flight")
         set_metrics(tmp_path, 500)
-        program.wrapper.wait_for_error("an unknown number of requests")
+        program.wrapper.wait_for_stderr("an unknown number of requests")
         set_metrics(tmp_path, 200)
-        assert "may be cut" not in program.wrapper.finish().err
+        assert "may be cut" not in program.wrapper.wait().err
 
 
-def test_deadline_ends_the_wait_with_a_warning(world: World, server: str, tmp_path: Path) -> None:
-    with wrapped(world, server, tmp_path, "--drain", "100ms") as program:
-        program.wrapper.wait_for_error("Registered")
+def test_deadline_ends_the_wait_with_a_warning(cli: Cli, server: str, tmp_path: Path) -> None:
+    with wrapped(cli, server, tmp_path, "--drain", "100ms") as program:
+        program.wrapper.wait_for_stderr("Registered")
         with program.begin_request():
             assert "responses may be cut" in program.wrapper.stop().err
 
 
 @pytest.mark.parametrize("target", ["wrapper", "program"])
-def test_second_signal_ends_the_wait(
-    world: World, server: str, tmp_path: Path, target: str
-) -> None:
-    with wrapped(world, server, tmp_path) as program:
-        program.wrapper.wait_for_error("Registered")
-        pids = {"wrapper": program.wrapper.process.pid, "program": (tmp_path / "pid").read_text()}
+def test_second_signal_ends_the_wait(cli: Cli, server: str, tmp_path: Path, target: str) -> None:
+    with wrapped(cli, server, tmp_path) as program:
+        program.wrapper.wait_for_stderr("Registered")
+        pids = {"wrapper": program.wrapper.pid, "program": (tmp_path / "pid").read_text()}
         with program.begin_request():
-            program.wrapper.send(signal.SIGTERM)
-            program.wrapper.wait_for_error("Waiting up to")
+            program.wrapper.send_signal(signal.SIGTERM)
+            program.wrapper.wait_for_stderr("Waiting up to")
             os.kill(int(str(pids[target])), signal.SIGTERM)
-            result = program.wrapper.finish()
+            result = program.wrapper.wait()
     assert "may be cut" not in result.err
     assert ("KillMode=mixed" in result.err) == (target == "program")
 
@@ -121,7 +120,7 @@ def test_connection_is_busy_from_request_to_response(host: str) -> None:
         listener = stack.enter_context(socket.create_server((host, 0), family=family))
         port = listener.getsockname()[1]
         client = stack.enter_context(socket.create_connection((host, port)))
-        eventually(lambda: count_busy(host, port, 0) == 1)  # It is not accepted yet.
+        poll_until(lambda: count_busy(host, port, 0) == 1, "the unaccepted connection is busy")
         accepted = stack.enter_context(listener.accept()[0])
         assert count_busy(host, port, 0) == 0
 
@@ -130,12 +129,12 @@ def test_connection_is_busy_from_request_to_response(host: str) -> None:
         assert count_busy(host, port, 0) == 1
         accepted.sendall(b"response")
         client.recv(100)
-        eventually(lambda: count_busy(host, port, 0) == 0)
-        assert count_busy(host, port, 1000) == 1  # The response may only be pausing.
+        poll_until(lambda: count_busy(host, port, 0) == 0, "the connection is idle")
+        assert count_busy(host, port, 3_600_000) == 1  # The response may only be pausing.
 
         client.sendall(b"request")
         accepted.recv(100)
-        eventually(lambda: count_busy(host, port, 0) == 1)
+        poll_until(lambda: count_busy(host, port, 0) == 1, "the connection is busy again")
 
 
 def test_connections_of_another_address_are_ignored() -> None:
@@ -145,11 +144,11 @@ def test_connections_of_another_address_are_ignored() -> None:
             socket.create_server(("127.0.0.3", port)),
             socket.create_connection(("127.0.0.2", port)),
         ):
-            eventually(lambda: count_busy("127.0.0.2", port, 0) == 1)
+            poll_until(lambda: count_busy("127.0.0.2", port, 0) == 1, "the connection is busy")
             assert count_busy("127.0.0.3", port, 0) == 0
 
 
-def test_request_in_the_same_clock_tick_as_the_previous_response_is_busy() -> None:
+def test_request_in_the_tick_of_the_last_response_is_busy() -> None:
     tied = Connection(
         "", False, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1
     )

@@ -1,10 +1,11 @@
+"""Tests for ``waypost serve``."""
+
 import json
 import os
 import re
 import resource
 import signal
 import socket
-import subprocess
 import sys
 import time
 import urllib.request
@@ -14,13 +15,22 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.support.ports import free_ports
-from tests.support.processes import pause_process, resume_process
-from tests.system.cli.programs import Result, Running, Terminal, World
+from tests.support.ports import free_port, free_ports
+from tests.support.processes import (
+    FREE_API_PORTS,
+    FREE_PORTS,
+    Cli,
+    NodeProcess,
+    Process,
+    Result,
+    run_process,
+)
+from tests.support.terminal import start_on_terminal
 from waypost._cli.options import with_secret
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
-FREE_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")
+STALL_S = 1.0
+"""A node warns about a pause of this length."""
 
 
 def register(server: str, name: str, instance_id: str = "i1") -> None:
@@ -28,19 +38,27 @@ def register(server: str, name: str, instance_id: str = "i1") -> None:
         registry.register(name, id=instance_id, host="127.0.0.1", port=1, ttl=0)
 
 
+def serve_on_terminal(cli: Cli, *options: str) -> Result:
+    """Start a node on a terminal, and interrupt it once it has printed its banner."""
+    with start_on_terminal(cli, "serve", *FREE_PORTS, *options) as terminal:
+        terminal.wait_for_stdout("Press Ctrl-C to stop.")
+        terminal.send_signal(signal.SIGINT)
+        return terminal.wait()
+
+
 def get(address: str, path: str) -> bytes:
     with urllib.request.urlopen(f"http://{address}{path}") as response:
         return bytes(response.read())
 
 
-def test_once_ready_it_says_so_in_exactly_one_line_of_json(world: World) -> None:
-    with world.serving() as registry:
-        pid = registry.process.pid
-        ended = registry.stop()
+def test_ready_event_is_the_only_output(cli: Cli) -> None:
+    with cli.serve() as node:
+        pid = node.process.pid
+        result = node.stop()
 
-    ready = registry.ready
-    assert (ended.code, ended.out) == (0, "")
-    assert "Traceback" not in ended.err
+    ready = node.ready
+    assert (result.code, result.out) == (0, "")
+    assert "Traceback" not in result.err
     assert ready["event"] == "ready"
     assert ready["pid"] == pid
     assert (ready["node"], ready["engine"]) == ("local", "local")
@@ -50,76 +68,75 @@ def test_once_ready_it_says_so_in_exactly_one_line_of_json(world: World) -> None
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """A registry for the tests that leave it as it is."""
-    with World(tmp_path_factory.mktemp("running")).serving("--name", "n1") as registry:
-        yield registry
+def running() -> Iterator[NodeProcess]:
+    """Start a node for the tests that do not change it."""
+    with NodeProcess(name="n1") as node:
+        yield node
 
 
-def test_both_apis_are_open_once_it_is_ready(world: World, running: Running) -> None:
-    assert world.run("status", server=running.native).json["node"] == "n1"
-    status = json.loads(get(running.ready["http"], "/api/v1/status"))
+def test_apis_accept_requests_once_ready(cli: Cli, running: NodeProcess) -> None:
+    assert cli.run("status", server=running.address).json["node"] == "n1"
+    status = json.loads(get(running.http, "/api/v1/status"))
 
     assert status["node"] == "n1"
 
 
-def test_an_interrupt_stops_it_gracefully_too(world: World) -> None:
-    with world.serving() as registry:
-        registry.send(signal.SIGINT)
-        ended = registry.finish()
+def test_sigint_stops_the_node_gracefully(cli: Cli) -> None:
+    with cli.serve() as node:
+        node.process.send_signal(signal.SIGINT)
+        result = node.process.wait()
 
-    assert ended.code == 0
-    assert "Traceback" not in ended.err
+    assert result.code == 0
+    assert "Traceback" not in result.err
 
 
-def test_a_second_signal_ends_it_at_once(world: World) -> None:
-    with world.serving() as registry:
-        pause_process(registry.process.pid)  # so that both have come before either is looked at
-        registry.send(signal.SIGINT)
-        registry.send(signal.SIGTERM)
-        resume_process(registry.process.pid)
-        ended = registry.finish()
+def test_second_signal_ends_the_node_immediately(cli: Cli) -> None:
+    with cli.serve() as node:
+        node.process.pause()  # Both signals arrive before the node handles the first.
+        node.process.send_signal(signal.SIGINT)
+        node.process.send_signal(signal.SIGTERM)
+        node.process.resume()
+        result = node.process.wait()
 
-    assert ended.code in (128 + signal.SIGTERM, 128 + signal.SIGINT)
+    assert result.code in (128 + signal.SIGTERM, 128 + signal.SIGINT)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize(
     "waits", ["--join 127.0.0.1:1 --port 0", "--cluster local=127.0.0.1:{},b=127.0.0.1:1"]
 )
-def test_a_signal_ends_one_that_waits_for_its_cluster(
-    world: World, tmp_path: Path, number: int, waits: str
+def test_signal_ends_the_wait_for_other_nodes(
+    cli: Cli, tmp_path: Path, number: int, waits: str
 ) -> None:
-    arguments = [*waits.format(free_ports(1)[0]).split(), "--data-dir", str(tmp_path / "data")]
-    with world.running("serve", *FREE_PORTS[2:], *arguments) as registry:
-        registry.wait_for_error("Waiting for")
-        registry.send(number)
-        ended = registry.finish()
+    arguments = [*waits.format(free_port()).split(), "--data-dir", str(tmp_path / "data")]
+    with cli.start("serve", *FREE_API_PORTS, *arguments) as process:
+        process.wait_for_stderr("Waiting for")
+        process.send_signal(number)
+        result = process.wait()
 
-    assert ended.code == 0
-    assert "Stopped during startup" in ended.err
+    assert result.code == 0
+    assert "Stopped during startup" in result.err
 
 
-def test_waiting_node_names_its_missing_peers_only_to_operators(
-    world: World, tmp_path: Path
-) -> None:
-    address, secret = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "secret"
+def test_waiting_node_names_missing_peers_only_to_operators(cli: Cli, tmp_path: Path) -> None:
+    address, secret = f"127.0.0.1:{free_port()}", tmp_path / "secret"
     secret.write_text(generate_cluster_secret())
     key = ("--secret-file", str(secret))
     cluster = ("--cluster", f"local={address},late=127.0.0.1:1", "--data-dir", str(tmp_path / "d"))
     forged = with_secret(address, str(secret)).replace("ffffffff", "00000000", 1)
-    with world.running("serve", *FREE_PORTS[2:], *cluster, *key) as registry:
-        while "no cluster" not in (operator := world.run("status", *key, server=address)).err:
-            assert registry.process.poll() is None
-            time.sleep(0.05)
-        others = [world.run("status", server=each).err for each in (address, forged)]
+    with cli.start("serve", *FREE_API_PORTS, *cluster, *key) as process:
+        process.expect(
+            lambda: "no cluster" in cli.run("status", *key, server=address).err, "the node listens"
+        )
+        operator = cli.run("status", *key, server=address)
+        others = [cli.run("status", server=each).err for each in (address, forged)]
 
     assert "Waiting for late to start" in operator.err
     assert all("waiting for other nodes" in err and "late" not in err for err in others), others
 
 
 def test_data_directory_of_another_user_is_explained(
-    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Permissions do not apply to root, which runs the tests in CI.
     monkeypatch.setattr(
@@ -127,42 +144,38 @@ def test_data_directory_of_another_user_is_explained(
     )
     monkeypatch.setattr(os, "geteuid", lambda: 54321)
 
-    refused = world.run("serve", "--data-dir", str(tmp_path))
+    refused = cli.run("serve", *FREE_PORTS, "--data-dir", str(tmp_path))
 
     assert f"belongs to the user {tmp_path.owner()}, but this node runs as 54321" in refused.err
     assert f"'chown -R 54321 {tmp_path}'" in refused.err
 
 
-def test_a_hangup_does_not_end_it(world: World) -> None:
-    with world.serving() as registry:
-        registry.send(signal.SIGHUP)
-        registry.wait_for_error("Ignoring SIGHUP")
-        register(registry.native, "web")
-        ended = registry.stop()
+def test_sighup_is_ignored(cli: Cli) -> None:
+    with cli.serve() as node:
+        node.process.send_signal(signal.SIGHUP)
+        node.process.wait_for_stderr("Ignoring SIGHUP")
+        register(node.address, "web")
+        result = node.stop()
 
-    assert ended.code == 0
+    assert result.code == 0
 
 
-def test_a_client_that_follows_does_not_keep_it_from_stopping(world: World) -> None:
+def test_open_watches_do_not_block_the_shutdown(cli: Cli) -> None:
     with (
-        world.serving() as registry,
-        socket.create_connection(registry.ready["http"].split(":")) as follower,
-        world.running("watch", server=registry.native) as watch,
+        cli.serve() as node,
+        socket.create_connection(node.http.split(":")) as follower,
+        cli.start("watch", server=node.address) as watch,
     ):
-        assert watch.line()["event"] == "snapshot"
+        assert watch.read_json()["event"] == "snapshot"
         follower.sendall(
             b"GET /api/v1/watch HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\n\r\n"
         )
         assert follower.recv(4096)
-        assert registry.stop().code == 0
+        assert node.stop().code == 0
 
 
-def test_on_a_terminal_it_says_what_it_keeps_and_what_to_paste(world: World) -> None:
-    def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Press Ctrl-C to stop.")
-        terminal.process.send_signal(signal.SIGINT)
-
-    shown = world.on_a_terminal("serve", *FREE_PORTS, then=stop)
+def test_banner_warns_about_memory_and_suggests_commands(cli: Cli) -> None:
+    shown = serve_on_terminal(cli)
 
     assert shown.code == 0
     assert "in memory and is lost on restart. Use --data-dir" in shown.out
@@ -172,46 +185,36 @@ def test_on_a_terminal_it_says_what_it_keeps_and_what_to_paste(world: World) -> 
     assert "(xDS)" not in shown.out
 
 
-def test_on_a_terminal_it_says_where_it_keeps_its_data_and_where_xds_is(
-    world: World, tmp_path: Path
-) -> None:
-    def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Press Ctrl-C to stop.")
-        terminal.process.send_signal(signal.SIGINT)
-
+def test_banner_names_data_dir_and_xds_address(cli: Cli, tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    arguments = ("serve", *FREE_PORTS, "--data-dir", data, "--xds-port", "0")
 
-    shown = world.on_a_terminal(*arguments, then=stop).out
+    shown = serve_on_terminal(cli, "--data-dir", data, "--xds-port", "0").out
 
     assert f"on disk in {data}" in shown
     assert re.search(r", 127\.0\.0\.1:\d+ \(xDS\)", shown)
 
 
-def test_with_a_data_dir_what_was_acknowledged_survives_a_kill(
-    world: World, tmp_path: Path
-) -> None:
+def test_acknowledged_write_survives_a_kill(cli: Cli, tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    with world.serving("--data-dir", data) as registry:
-        assert registry.ready["durable"] is True
-        assert registry.ready["data_dir"] == data
-        register(registry.native, "orders")
-        registry.send(signal.SIGKILL)
-        registry.finish()
+    with cli.serve("--data-dir", data) as node:
+        assert node.ready["durable"] is True
+        assert node.ready["data_dir"] == data
+        register(node.address, "orders")
+        node.kill()
 
-    with world.serving("--data-dir", data) as registry:
-        found = world.run("resolve", "orders", server=registry.native)
+    with cli.serve("--data-dir", data) as node:
+        result = cli.run("resolve", "orders", server=node.address)
 
-    assert [instance["id"] for instance in found.json["instances"]] == ["i1"]
+    assert [instance["id"] for instance in result.json["instances"]] == ["i1"]
 
 
-def test_a_data_dir_has_one_owner(world: World, tmp_path: Path) -> None:
+def test_data_dir_in_use_is_refused(cli: Cli, tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    with world.serving("--data-dir", data) as registry:
-        second = world.spawn("serve", *FREE_PORTS, "--data-dir", data)
+    with cli.serve("--data-dir", data) as node:
+        second = cli.spawn("serve", *FREE_PORTS, "--data-dir", data)
 
         assert second.code == 64
-        assert f"in use by process {registry.process.pid}" in second.err
+        assert f"in use by process {node.process.pid}" in second.err
         assert len(second.err.splitlines()) == 1
 
 
@@ -223,13 +226,11 @@ def test_a_data_dir_has_one_owner(world: World, tmp_path: Path) -> None:
         ("--dns-port", "dns"),
     ],
 )
-def test_a_busy_port_names_its_holder_and_the_way_out(
-    world: World, running: Running, option: str, api: str
+def test_busy_port_error_names_holder_and_remedy(
+    cli: Cli, running: NodeProcess, option: str, api: str
 ) -> None:
     port = running.ready[api].rpartition(":")[2]
-    others = {"--port", "--http-port", "--dns-port"} - {option}
-    free = [word for each in sorted(others) for word in (each, "0")]
-    second = world.spawn("serve", option, port, *free)
+    second = cli.spawn("serve", *FREE_PORTS, option, port)
 
     assert second.code == 71
     assert len(second.err.splitlines()) == 1
@@ -249,13 +250,13 @@ def test_a_busy_port_names_its_holder_and_the_way_out(
         ("--data-dir {0}/open --host 10.1.2.3", "'waypost secure' first"),
     ],
 )
-def test_other_machines_reach_only_a_secured_registry_unless_it_is_told_to_be_open(
-    world: World, tmp_path: Path, arguments: str, missing: str
+def test_public_address_needs_security_or_insecure(
+    cli: Cli, tmp_path: Path, arguments: str, missing: str
 ) -> None:
     (tmp_path / "open").mkdir()
     (tmp_path / "open" / "identity.json").write_text('{"cluster": "1", "node": "local", "nid": 1}')
 
-    refused = world.run("serve", *FREE_PORTS[2:], *arguments.format(tmp_path).split())
+    refused = cli.run("serve", *FREE_API_PORTS, *arguments.format(tmp_path).split())
 
     assert refused.code == 64
     assert missing in refused.err
@@ -263,66 +264,62 @@ def test_other_machines_reach_only_a_secured_registry_unless_it_is_told_to_be_op
     assert len(refused.err.splitlines()) == 1
 
 
-def test_a_new_registry_that_others_reach_asks_everybody_for_a_token_and_goes_on_so(
-    world: World, tmp_path: Path
-) -> None:
+def test_new_public_registry_is_secured_and_stays_secured(cli: Cli, tmp_path: Path) -> None:
     data = tmp_path / "data"
     arguments = ("--host", "0.0.0.0", "--data-dir", str(data))
     for insecure in ((), ("--insecure",)):
-        with world.serving(*arguments, *insecure) as registry:
-            server = f"127.0.0.1:{registry.native.rpartition(':')[2]}"
-            assert world.run("services", server=server).code == 4
-            assert world.run("services", "--data-dir", str(data)).code == 0
-            ended = registry.stop()
+        with cli.serve(*arguments, *insecure) as node:
+            server = f"127.0.0.1:{node.address.rpartition(':')[2]}"
+            assert cli.run("services", server=server).code == 4
+            assert cli.run("services", "--data-dir", str(data)).code == 0
+            result = node.stop()
 
-    assert "Ignoring --insecure" in ended.err
+    assert "Ignoring --insecure" in result.err
 
 
-def test_secret_file_secures_a_new_registry_on_loopback(world: World, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text(world.run("cluster", "secret").out)
+def test_secret_file_secures_a_new_registry_on_loopback(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     secret = ("--secret-file", str(tmp_path / "secret"))
 
-    with world.serving(*secret, "--data-dir", str(tmp_path / "data")) as registry:
-        assert world.run("services", server=registry.native).code == 4
-        assert world.run("services", *secret, server=registry.native).code == 0
-        assert "need no token" not in registry.stop().err
+    with cli.serve(*secret, "--data-dir", str(tmp_path / "data")) as node:
+        assert cli.run("services", server=node.address).code == 4
+        assert cli.run("services", *secret, server=node.address).code == 0
+        assert "need no token" not in node.stop().err
 
 
-def test_first_node_restarts_after_its_registry_was_opened(world: World, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text(world.run("cluster", "secret").out)
+def test_first_node_restarts_after_its_registry_was_opened(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     secret, data = ("--secret-file", str(tmp_path / "secret")), ("--data-dir", str(tmp_path / "d"))
-    with world.serving(*secret, *data) as registry:
+    with cli.serve(*secret, *data) as node:
         for _ in "mixed", "open":
-            assert world.run("secure", "--back", *secret, server=registry.native).code == 0
+            assert cli.run("secure", "--back", *secret, server=node.address).code == 0
 
-    with world.serving(*data) as registry:
-        assert world.run("services", server=registry.native).code == 0
+    with cli.serve(*data) as node:
+        assert cli.run("services", server=node.address).code == 0
 
 
-def test_restore_warns_if_it_generates_a_new_secret(world: World, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text(world.run("cluster", "secret").out)
+def test_restore_warns_if_it_generates_a_new_secret(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     secret, backup = ("--secret-file", str(tmp_path / "secret")), str(tmp_path / "backup")
-    with world.serving(*secret, "--data-dir", str(tmp_path / "data")) as registry:
-        assert world.run("snapshot", "save", backup, *secret, server=registry.native).code == 0
+    with cli.serve(*secret, "--data-dir", str(tmp_path / "data")) as node:
+        assert cli.run("snapshot", "save", backup, *secret, server=node.address).code == 0
     restore = ("snapshot", "restore", backup, "--data-dir")
 
-    assert "new cluster secret" in world.run(*restore, str(tmp_path / "new")).err
-    assert not world.run(*restore, str(tmp_path / "same"), *secret).err
+    assert "new cluster secret" in cli.run(*restore, str(tmp_path / "new")).err
+    assert not cli.run(*restore, str(tmp_path / "same"), *secret).err
 
 
-def test_restore_warns_about_the_secret_from_before_a_rotation(
-    world: World, tmp_path: Path
-) -> None:
-    (old := tmp_path / "secret").write_text(world.run("cluster", "secret").out)
+def test_restore_warns_about_a_secret_from_before_rotation(cli: Cli, tmp_path: Path) -> None:
+    (old := tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     data, backup = ("--data-dir", str(tmp_path / "data")), str(tmp_path / "backup")
-    with world.serving("--secret-file", str(old), *data):
-        assert world.run("cluster", "rotate", *data).code == 0
-        assert world.run("snapshot", "save", backup, *data).code == 0
-        connection = world.run("allow", "orders", *data).out.strip()
+    with cli.serve("--secret-file", str(old), *data):
+        assert cli.run("cluster", "rotate", *data).code == 0
+        assert cli.run("snapshot", "save", backup, *data).code == 0
+        connection = cli.run("allow", "orders", *data).out.strip()
 
     def restore(name: str, secret: Path) -> Result:
         files = ("--data-dir", str(tmp_path / name), "--secret-file", str(secret))
-        return world.run("snapshot", "restore", backup, *files)
+        return cli.run("snapshot", "restore", backup, *files)
 
     assert "different secret" in restore("stale", old).err
     current = restore("current", tmp_path / "data/keys/cluster-secret")
@@ -330,41 +327,33 @@ def test_restore_warns_about_the_secret_from_before_a_rotation(
     assert connection.rpartition("#")[2] == current.json["fingerprint"]
 
 
-def test_open_registry_with_a_secret_stays_open_and_warns(world: World, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text(world.run("cluster", "secret").out)
+def test_open_registry_with_a_secret_stays_open_and_warns(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     options = ("--secret-file", str(tmp_path / "secret"), "--data-dir", str(tmp_path / "data"))
     for insecure in (("--insecure",), ()):
-        with world.serving(*options, *insecure) as registry:
-            assert world.run("services", server=registry.native).code == 0
-            assert ("waypost secure --enforce" in registry.stop().err) == (not insecure)
+        with cli.serve(*options, *insecure) as node:
+            assert cli.run("services", server=node.address).code == 0
+            assert ("waypost secure --enforce" in node.stop().err) == (not insecure)
 
 
-def test_on_a_terminal_a_secured_registry_says_how_to_let_somebody_in(
-    world: World, tmp_path: Path
-) -> None:
-    def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Press Ctrl-C to stop.")
-        terminal.process.send_signal(signal.SIGINT)
-
-    arguments = ("serve", *FREE_PORTS, "--host", "0.0.0.0", "--data-dir", f"{tmp_path}/my data")
-
-    shown = world.on_a_terminal(*arguments, then=stop)
+def test_secured_banner_suggests_the_allow_command(cli: Cli, tmp_path: Path) -> None:
+    shown = serve_on_terminal(cli, "--host", "0.0.0.0", "--data-dir", f"{tmp_path}/my data")
 
     assert f"waypost allow orders --data-dir '{tmp_path}/my data'" in shown.out
 
 
-def test_told_to_be_open_it_is(world: World) -> None:
-    with world.serving("--host", "0.0.0.0", "--insecure") as registry:
-        port = registry.native.rpartition(":")[2]
+def test_insecure_option_opens_a_public_registry(cli: Cli) -> None:
+    with cli.serve("--host", "0.0.0.0", "--insecure") as node:
+        port = node.address.rpartition(":")[2]
 
-        assert registry.native.startswith("0.0.0.0:")
-        assert world.run("status", server=f"127.0.0.1:{port}").code == 0
+        assert node.address.startswith("0.0.0.0:")
+        assert cli.run("status", server=f"127.0.0.1:{port}").code == 0
 
 
-def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> None:
+def test_foreign_listen_address_is_refused(cli: Cli) -> None:
     arguments = (*FREE_PORTS, "--host", "192.0.2.1", "--insecure")
 
-    refused = world.spawn("serve", *arguments)
+    refused = cli.spawn("serve", *arguments)
 
     assert refused.code == 71
     assert "not an address of this machine" in refused.err
@@ -382,77 +371,74 @@ def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> No
         (("--without", "dsn"), "Unknown API 'dsn'"),
     ],
 )
-def test_a_configuration_that_cannot_be_is_refused(
-    world: World, arguments: tuple[str, ...], message: str
+def test_invalid_configuration_is_refused(
+    cli: Cli, arguments: tuple[str, ...], message: str
 ) -> None:
-    run = world.spawn if "--name" in arguments else world.run  # that is known when it starts
-    refused = run("serve", "--http-port", "0", *arguments)
+    # The name is validated after the command has installed its signal handlers.
+    run = cli.spawn if "--name" in arguments else cli.run
+    refused = run("serve", *FREE_PORTS, *arguments)
 
     assert refused.code == 64
     assert message in refused.err
     assert len(refused.err.splitlines()) == 1
 
 
-def test_a_data_dir_that_cannot_be_made_is_told(world: World, tmp_path: Path) -> None:
+def test_uncreatable_data_dir_is_reported(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
-    refused = world.spawn("serve", "--data-dir", str(tmp_path / "file" / "data"))
+    refused = cli.spawn("serve", *FREE_PORTS, "--data-dir", str(tmp_path / "file" / "data"))
 
     assert refused.code == 71
     assert "--data-dir" in refused.err
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-def test_a_disk_that_fails_ends_it_at_once_with_a_code_of_its_own(
-    world: World, tmp_path: Path
-) -> None:
-    with world.serving("--data-dir", str(tmp_path / "data")) as registry:
-        fail_writes_of(registry)
-        with world.running("register", "a", "--port", "1", server=registry.native) as provider:
-            ended = registry.finish()
-            registered = provider.process.poll()
+def test_disk_failure_exits_with_70(cli: Cli, tmp_path: Path) -> None:
+    with cli.serve("--data-dir", str(tmp_path / "data")) as node:
+        fail_writes_of(node.process)
+        with cli.start("register", "a", "--port", "1", server=node.address) as provider:
+            result = node.process.wait()
 
-    assert registered is None  # nothing was acknowledged
-    assert ended.code == 70
-    assert "Traceback" not in ended.err
+    assert provider.out == ""  # The registration was never acknowledged.
+    assert result.code == 70
+    assert "Traceback" not in result.err
     assert (
-        sum(line.startswith("waypost: The node is exiting. ") for line in ended.err.split("\n"))
+        sum(line.startswith("waypost: The node is exiting. ") for line in result.err.split("\n"))
         == 1
     )
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-def test_a_disk_that_fails_ends_it_although_nobody_reads_its_errors(
-    world: World, tmp_path: Path
-) -> None:
-    with world.serving("--data-dir", str(tmp_path / "data"), "-v") as registry:
-        fail_writes_of(registry)
-        assert registry.process.stderr is not None
-        fill(Path(f"/proc/{registry.process.pid}/fd/2"))
-        with world.running("register", "a", "--port", "1", server=registry.native):
-            assert registry.process.wait(20) == 70
+def test_disk_failure_exits_although_stderr_is_full(cli: Cli, tmp_path: Path) -> None:
+    arguments = "serve", *FREE_PORTS, "--data-dir", str(tmp_path / "data"), "-v"
+    reader, writer = os.pipe()
+    with open(reader), open(writer, "w") as stderr, cli.start(*arguments, stderr=stderr) as node:
+        address = node.read_json()["native"]
+        fail_writes_of(node)
+        fill(Path(f"/proc/{node.pid}/fd/2"))
+        with cli.start("register", "a", "--port", "1", server=address):
+            assert node.wait().code == 70
 
 
-def test_a_bug_in_the_log_ends_it_with_what_to_report() -> None:
+def test_internal_error_exits_with_traceback_and_remedy() -> None:
     code = (
         "from waypost._cli.serve.command import _die\n"
         "try: 1/0\nexcept ArithmeticError as e: _die(e)"
     )
 
-    ended = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=False
-    )
+    result = run_process([sys.executable, "-c", code])
 
-    assert ended.returncode == 70
-    assert "ZeroDivisionError" in ended.stderr
-    assert "Restart it" in ended.stderr.splitlines()[-1]
+    assert result.code == 70
+    assert "ZeroDivisionError" in result.err
+    assert "Restart it" in result.err.splitlines()[-1]
 
 
-def fail_writes_of(registry: Running) -> None:
-    resource.prlimit(registry.process.pid, resource.RLIMIT_FSIZE, (1, 1))
+def fail_writes_of(node: Process) -> None:
+    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (1, 1))
 
 
 def fill(pipe: Path) -> None:
+    """Write to a pipe until a single byte more would block."""
     writer = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
     try:
         for size in (4096, 1):
@@ -465,43 +451,39 @@ def fill(pipe: Path) -> None:
         os.close(writer)
 
 
-def test_its_log_is_one_line_per_event_with_the_time_in_utc(world: World) -> None:
-    with world.serving("-v") as registry:
-        pause_process(registry.process.pid)
-        with (
-            pytest.raises(TimeoutError),
-            socket.create_connection(registry.native.split(":"), timeout=1.0) as idle,
-        ):
-            idle.recv(1)
-        resume_process(registry.process.pid)  # it notices, and says, that it was stalled
-        registry.wait_for_error("stalled")
-        ended = registry.stop()
+def test_log_lines_start_with_utc_time_and_level(cli: Cli) -> None:
+    with cli.serve("-v") as node:
+        node.process.pause()
+        time.sleep(STALL_S)
+        node.process.resume()
+        node.process.wait_for_stderr("stalled")
+        result = node.stop()
 
-    for line in ended.err.splitlines():
+    for line in result.err.splitlines():
         assert line[10] == "T"
         assert line[23] == "Z"
         assert line.split()[1] in ("DEBUG", "INFO", "WARNING")
 
 
-def test_reachable_node_is_named_after_its_machine(world: World) -> None:
-    with world.serving("--host", "0.0.0.0", "--insecure") as registry:
-        assert registry.ready["node"] == socket.gethostname().partition(".")[0].lower()
+def test_reachable_node_is_named_after_its_machine(cli: Cli) -> None:
+    with cli.serve("--host", "0.0.0.0", "--insecure") as node:
+        assert node.ready["node"] == socket.gethostname().partition(".")[0].lower()
 
 
-def test_node_keeps_the_name_in_its_data_dir(world: World, tmp_path: Path) -> None:
-    with world.serving("--data-dir", str(tmp_path / "data"), "--name", "first"):
+def test_node_keeps_the_name_in_its_data_dir(cli: Cli, tmp_path: Path) -> None:
+    with cli.serve("--data-dir", str(tmp_path / "data"), "--name", "first"):
         pass
-    with world.serving("--data-dir", str(tmp_path / "data")) as registry:
-        assert registry.ready["node"] == "first"
+    with cli.serve("--data-dir", str(tmp_path / "data")) as node:
+        assert node.ready["node"] == "first"
 
 
-def test_new_nodes_with_different_secrets_name_the_cause(world: World, tmp_path: Path) -> None:
+def test_new_nodes_with_different_secrets_name_the_cause(cli: Cli, tmp_path: Path) -> None:
     members = "a=127.0.0.1:{},b=127.0.0.1:{}".format(*free_ports(2))
 
     def serve(name: str) -> tuple[str, ...]:
-        (secret := tmp_path / f"{name}.secret").write_text(world.run("cluster", "secret").out)
+        (secret := tmp_path / f"{name}.secret").write_text(cli.run("cluster", "secret").out)
         files = ("--data-dir", str(tmp_path / name), "--secret-file", str(secret))
-        return "serve", *FREE_PORTS[2:], "--name", name, "--cluster", members, *files
+        return "serve", *FREE_API_PORTS, "--name", name, "--cluster", members, *files
 
-    with world.running(*serve("a")), world.running(*serve("b")) as second:
-        second.wait_for_error("different cluster secret")
+    with cli.start(*serve("a")), cli.start(*serve("b")) as second:
+        second.wait_for_stderr("different cluster secret")

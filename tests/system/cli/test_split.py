@@ -4,24 +4,24 @@ import json
 
 import pytest
 
-from tests.system.cli.programs import ANSI, World
+from tests.support.processes import Cli
 from waypost._client.blocking import BlockingRegistry
 
 
 def test_split_is_set_shown_listed_and_removed(
-    world: World, server: str, registry: BlockingRegistry
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     for port, version in enumerate(("2.14", "2.14", "2.15", "2.16"), 1):
         registry.register("orders", port=port, version=version)
 
-    done = world.run("split", "Orders", "2.14=95", "2.15=5%", "--allow-pinning", server=server)
-    shown = ANSI.sub("", world.show("split", "orders", server=server).out)
-    listed = ANSI.sub("", world.show("split", server=server).out)
-    removed = world.run("split", "orders", "--remove", server=server)
+    result = cli.run("split", "Orders", "2.14=95", "2.15=5%", "--allow-pinning", server=server)
+    shown = cli.show("split", "orders", server=server).out
+    listed = cli.show("split", server=server).out
+    removed = cli.run("split", "orders", "--remove", server=server)
 
-    assert (done.code, done.err) == (0, "")
-    assert done.json["shares"] == {"2.14": 95, "2.15": 5}
-    assert done.json["healthy"] == {"2.14": 2, "2.15": 1, "2.16": 1}
+    assert (result.code, result.err) == (0, "")
+    assert result.json["shares"] == {"2.14": 95, "2.15": 5}
+    assert result.json["healthy"] == {"2.14": 2, "2.15": 1, "2.16": 1}
     rows = [line.split() for line in shown.splitlines()]
     assert rows[2:5] == [["2.14", "95%", "2"], ["2.15", "5%", "1"], ["2.16", "0%", "1"]]
     assert ["orders", "2.14=95", "2.15=5", "allowed"] in map(str.split, listed.splitlines())
@@ -30,14 +30,14 @@ def test_split_is_set_shown_listed_and_removed(
 
 
 def test_mistyped_version_or_service_causes_a_warning(
-    world: World, server: str, registry: BlockingRegistry
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     registry.register("payments", port=1, version="2.14")
     registry.register("payments", port=2, version="2.15", health="critical")
 
-    some = world.run("split", "payments", "2.14=95", "2.51=5", server=server)
-    every = world.run("split", "payments", "2.15=100", server=server)
-    service = world.run("split", "paymnets", "2.14=100", server=server)
+    some = cli.run("split", "payments", "2.14=95", "2.51=5", server=server)
+    every = cli.run("split", "payments", "2.15=100", server=server)
+    service = cli.run("split", "paymnets", "2.14=100", server=server)
 
     assert "'2.51'. The other versions receive that share" in some.err
     assert "The registered versions are '2.14', '2.15'." in some.err
@@ -58,24 +58,22 @@ def test_mistyped_version_or_service_causes_a_warning(
         ("bad --allow-pinning", "Give the shares"),
     ],
 )
-def test_invalid_split_is_refused(
-    world: World, server: str, arguments: str, complaint: str
-) -> None:
-    result = world.run("split", *arguments.split(), server=server)
+def test_invalid_split_is_refused(cli: Cli, server: str, arguments: str, complaint: str) -> None:
+    result = cli.run("split", *arguments.split(), server=server)
 
     assert result.code == 64
     assert complaint in result.err
 
 
 def test_history_shows_splits_between_instance_changes(
-    world: World, server: str, registry: BlockingRegistry
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     registry.split("stock", {"1": 90, "2": 10})
     registry.register("stock", port=1, id="s1")
     registry.remove_split("stock")
 
-    shown = ANSI.sub("", world.show("history", "stock", server=server).out)
-    lines = map(json.loads, world.run("history", "stock", server=server).out.splitlines())
+    shown = cli.show("history", "stock", server=server).out
+    lines = map(json.loads, cli.run("history", "stock", server=server).out.splitlines())
 
     rows = [line.split()[1:] for line in shown.splitlines()[2:]]
     assert rows[0] == ["split", "1=90", "2=10", "native"]
@@ -92,7 +90,7 @@ def test_history_shows_splits_between_instance_changes(
         ("orders --remove", "remove the split of orders"),
     ],
 )
-def test_error_names_the_action(world: World, arguments: str, action: str) -> None:
-    failed = world.run("split", *arguments.split(), server="127.0.0.1:1")
+def test_error_names_the_action(cli: Cli, arguments: str, action: str) -> None:
+    failed = cli.run("split", *arguments.split(), server="127.0.0.1:1")
 
     assert f"Cannot {action} at 127.0.0.1:1" in failed.err

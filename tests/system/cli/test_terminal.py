@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from tests.system.cli.programs import Stream, World
+from tests.support.processes import Capture, Cli
 from tests.unit.client.scripted import Responder, scripted
 from waypost._cli import output, top
 from waypost._cli.serve.log import OneLine
@@ -28,7 +28,7 @@ from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
 from waypost.model import Instance, Record
 
-NASTY = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
+HOSTILE = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
 CONTROL_CHARACTERS = [
     chr(code) for code in (*range(32), *range(0x7F, 0xA0), 0x2028, 0x2029, 0x202E, 0x2067)
 ]
@@ -37,14 +37,16 @@ texts = st.text(st.characters() | st.sampled_from(CONTROL_CHARACTERS))
 
 
 def control_characters(shown: str) -> list[str]:
-    """What a terminal would obey, but for ends of lines."""
+    """Return the characters that a terminal would interpret, except for newlines."""
     kinds = ("Cc", "Zl", "Zp", "Cs")
-    turns = {"LRE", "RLE", "LRO", "RLO", "LRI", "RLI", "FSI", "PDF", "PDI"}
+    bidi_controls = {"LRE", "RLE", "LRO", "RLO", "LRI", "RLI", "FSI", "PDF", "PDI"}
     return [
         each
         for each in shown
         if each != "\n"
-        and (unicodedata.category(each) in kinds or unicodedata.bidirectional(each) in turns)
+        and (
+            unicodedata.category(each) in kinds or unicodedata.bidirectional(each) in bidi_controls
+        )
     ]
 
 
@@ -56,8 +58,8 @@ def record(text: str) -> Record:
 
 
 def printed(write: Callable[[], None]) -> str:
-    """What this prints where no colours are wanted."""
-    stream = Stream()
+    """Return the output of a function, without colors."""
+    stream = Capture()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "stdout", stream)
         patch.setattr(sys, "stderr", stream)
@@ -66,7 +68,7 @@ def printed(write: Callable[[], None]) -> str:
 
 
 @given(texts)
-def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -> None:
+def test_tables_and_messages_escape_control_characters(text: str) -> None:
     def write() -> None:
         output.print_instances([record(text)], note=text)
         output.print_table((text, "B", "C"), [(text, output.styled(text, "red"), text)])
@@ -79,13 +81,13 @@ def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -
 
 
 @given(texts)
-def test_a_message_about_what_a_stranger_wrote_is_one_line(text: str) -> None:
+def test_message_with_untrusted_text_is_one_line(text: str) -> None:
     assert len(printed(lambda: warn(text)).splitlines()) == 1
     assert len(printed(lambda: echo(f"- {text}")).splitlines()) == 1
 
 
 @given(texts, texts)
-def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -> None:
+def test_log_record_is_one_line(text: str, error: str) -> None:
     try:
         raise ValueError(error)
     except ValueError:
@@ -98,22 +100,22 @@ def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -
 
 
 def test_bootstrap_request_cannot_inject_log_lines(
-    world: World,
+    cli: Cli,
 ) -> None:
-    request = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
-    with world.serving("--data-dir", str(world.directory / "data")) as running:
-        host, port = running.native.rsplit(":", 1)
+    request = BootstrapRequest(PEER_VERSION, 5, HOSTILE, "nowhere", [])
+    with cli.serve("--data-dir", str(cli.directory / "data")) as node:
+        host, port = node.address.rsplit(":", 1)
         with socket.create_connection((host, int(port))) as unauthenticated:
             unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(request)))
-            running.wait_for_error("is joining.\n")
-        log = running.stop().err
+            node.process.wait_for_stderr("is joining.\n")
+        log = node.stop().err
 
     assert control_characters(log) == []
     assert all(re.match(r"\d{4}-\d\d-\d\dT\S+Z [A-Z]+ waypost", line) for line in log.splitlines())
 
 
 @given(texts.filter(lambda text: text.isascii() or text.encode(errors="ignore").decode() == text))
-def test_json_means_what_was_written_and_is_not_obeyed_either(text: str) -> None:
+def test_json_output_round_trips_without_control_characters(text: str) -> None:
     line = printed(lambda: output.print_json({"why": text}))
 
     assert json.loads(line) == {"why": text}
@@ -126,28 +128,30 @@ def test_printable_text_is_not_escaped(text: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def nasty_node() -> Iterator[str]:
-    """A node that answers everything with text that a terminal would obey."""
+def hostile_node() -> Iterator[str]:
+    """Start a node whose responses contain control characters in every text field."""
     check = CheckState(
-        "web", "w1", "", Check(id=NASTY, kind="tcp", target="a:1"), "critical", NASTY, 0, 1
+        "web", "w1", "", Check(id=HOSTILE, kind="tcp", target="a:1"), "critical", HOSTILE, 0, 1
     )
     status = wire.NodeStatus(
-        NASTY, NASTY, NASTY, NASTY, NASTY, NASTY, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [NASTY],
-        1, [NodeProblem(NASTY, "critical", NASTY)], unready_reason=NASTY,
+        *[HOSTILE] * 6, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [HOSTILE],
+        1, [NodeProblem(HOSTILE, "critical", HOSTILE)], unready_reason=HOSTILE,
     )  # fmt: skip
-    member = wire.MemberView(NASTY, 1, NASTY, "leader", True, 1, 0)
-    cluster = wire.ClusterState(NASTY, NASTY, NASTY, 1, True, NASTY, 1, 1, [member], NASTY)
+    member = wire.MemberView(HOSTILE, 1, HOSTILE, "leader", True, 1, 0)
+    cluster = wire.ClusterState(
+        HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
+    )
     responses: dict[int, tuple[int, object]] = {
-        wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(NASTY)])),
+        wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (
             wire.SERVICES,
-            wire.Services(1, 0, "follower", [wire.ServiceSummary(NASTY, 1, 1, 1)]),
+            wire.Services(1, 0, "follower", [wire.ServiceSummary(HOSTILE, 1, 1, 1)]),
         ),
         wire.CHECKS: (wire.CHECKED, wire.Checked(1, [check], 1)),
         wire.STATUS: (wire.STATE, status),
         wire.CLUSTER: (wire.MEMBERS, cluster),
-        wire.WRITE: (wire.FAULT, wire.Fault("rejected", NASTY)),
-        wire.DRAIN: (wire.FAULT, wire.Fault("unknown-instance", NASTY)),
+        wire.WRITE: (wire.FAULT, wire.Fault("rejected", HOSTILE)),
+        wire.DRAIN: (wire.FAULT, wire.Fault("unknown-instance", HOSTILE)),
     }
 
     def respond_with(kind: int, value: object) -> Responder:
@@ -156,7 +160,7 @@ def nasty_node() -> Iterator[str]:
     address: list[str] = []
     is_up = threading.Event()
     loop = asyncio.new_event_loop()
-    is_over = asyncio.Event()
+    is_stopped = asyncio.Event()
 
     async def serve() -> None:
         async with scripted() as node:
@@ -165,13 +169,13 @@ def nasty_node() -> Iterator[str]:
             }
             address.append(str(node.address))
             is_up.set()
-            await is_over.wait()
+            await is_stopped.wait()
 
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
     thread.start()
     is_up.wait()
     yield address[0]
-    loop.call_soon_threadsafe(is_over.set)
+    loop.call_soon_threadsafe(is_stopped.set)
     thread.join()
     loop.close()
 
@@ -189,12 +193,12 @@ def nasty_node() -> Iterator[str]:
         "drain web w1",
     ],
 )
-def test_every_command_shows_what_a_strange_registry_says(
-    world: World, nasty_node: str, command: str
+def test_commands_escape_text_from_a_hostile_registry(
+    cli: Cli, hostile_node: str, command: str
 ) -> None:
     for shown in (
-        world.show(*command.split(), server=nasty_node),
-        world.run(*command.split(), server=nasty_node),
+        cli.show(*command.split(), server=hostile_node),
+        cli.run(*command.split(), server=hostile_node),
     ):
         output = shown.out + shown.err
         assert "owned" in output

@@ -1,9 +1,14 @@
+"""Tests for ``waypost watch``."""
+
 import json
+import os
 import signal
 from pathlib import Path
 
 import waypost
-from tests.system.cli.programs import Terminal, World, eventually
+from tests.support.processes import Cli
+from tests.support.terminal import start_on_terminal
+from tests.support.waiting import poll_until
 from waypost._client.blocking import BlockingRegistry
 
 
@@ -11,18 +16,18 @@ def register(registry: BlockingRegistry, service: str, instance_id: str) -> None
     registry.register(service, id=instance_id, host="127.1.0.1", port=8000, ttl=0)
 
 
-def test_a_snapshot_comes_first_and_then_every_change_in_order(
-    world: World, server: str, registry: BlockingRegistry
+def test_snapshot_is_followed_by_changes_in_order(
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     register(registry, "orders", "o1")
     register(registry, "elsewhere", "e1")
-    with world.running("watch", "orders", server=server) as watch:
-        snapshot = watch.line()
+    with cli.start("watch", "orders", server=server) as watch:
+        snapshot = watch.read_json()
         register(registry, "orders", "o2")
         register(registry, "elsewhere", "e2")
         registry.drain("orders", "o2")
         registry.deregister("orders", "o2")
-        events = [watch.line() for _ in range(3)]
+        events = [watch.read_json() for _ in range(3)]
 
     assert set(snapshot) == {"event", "service", "revision", "source", "instances"}
     assert (snapshot["event"], snapshot["service"]) == ("snapshot", "orders")
@@ -35,88 +40,81 @@ def test_a_snapshot_comes_first_and_then_every_change_in_order(
     assert snapshot["revision"] < revisions[0] < revisions[1] < revisions[2]
 
 
-def test_a_service_that_is_not_there_yet_can_be_waited_for(
-    world: World, server: str, registry: BlockingRegistry
-) -> None:
-    with world.running("watch", "future", server=server) as watch:
-        assert watch.line()["instances"] == []
+def test_unknown_service_can_be_watched(cli: Cli, server: str, registry: BlockingRegistry) -> None:
+    with cli.start("watch", "future", server=server) as watch:
+        assert watch.read_json()["instances"] == []
         register(registry, "future", "f1")
-        assert watch.line()["event"] == "up"
+        assert watch.read_json()["event"] == "up"
 
 
-def test_without_a_name_every_service_is_followed(
-    world: World, server: str, registry: BlockingRegistry
+def test_watch_without_a_name_covers_all_services(
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    with world.running("watch", server=server) as watch:
-        assert watch.line()["service"] == ""
+    with cli.start("watch", server=server) as watch:
+        assert watch.read_json()["service"] == ""
         register(registry, "every-one", "e1")
         register(registry, "every-two", "e2")
-        events = [watch.line(), watch.line()]
+        events = [watch.read_json(), watch.read_json()]
 
     assert [e["instance"]["service"] for e in events] == ["every-one", "every-two"]
 
 
-def test_a_restart_of_the_registry_shows_only_on_stderr(world: World, tmp_path: Path) -> None:
+def test_registry_restart_appears_only_on_stderr(cli: Cli, tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    with world.serving("--data-dir", data) as registry:
-        server = registry.native
+    with cli.serve("--data-dir", data) as node:
+        server = node.address
         with waypost.connect(server, cache_dir=None) as client:
-            register(client, "kept", "k1")
-        with world.running("watch", "kept", server=server) as watch:
-            assert [i["id"] for i in watch.line()["instances"]] == ["k1"]
-            registry.send(signal.SIGKILL)
-            registry.finish()
-            watch.wait_for_error("Lost the connection to the registry")
-            port = server.rpartition(":")[2]
-            with world.serving("--data-dir", data, "--port", port, "--http-port", "0"):
-                with waypost.connect(server, cache_dir=None) as client:
-                    register(client, "kept", "k2")
+            register(client, "stored", "k1")
+        with cli.start("watch", "stored", server=server) as watch:
+            assert [i["id"] for i in watch.read_json()["instances"]] == ["k1"]
+            node.kill()
+            watch.wait_for_stderr("Lost the connection to the registry")
+            with waypost.connect(node.start().address, cache_dir=None) as client:
+                register(client, "stored", "k2")
 
-                assert watch.line()["instance"]["id"] == "k2"
+            assert watch.read_json()["instance"]["id"] == "k2"
 
 
-def test_without_a_registry_it_ends_with_3(world: World) -> None:
-    refused = world.spawn("watch", "orders", server="127.0.0.1:1")
+def test_unreachable_registry_exits_with_3(cli: Cli) -> None:
+    refused = cli.spawn("watch", "orders", server="127.0.0.1:1")
 
     assert refused.code == 3
     assert refused.out == ""
 
 
-def test_when_nobody_reads_on_it_ends_quietly_and_at_once(world: World, server: str) -> None:
-    with world.running("watch", "unread", server=server) as watch:
-        watch.line()
-        assert watch.process.stdout is not None
-        watch.process.stdout.close()
+def test_closed_stdout_ends_the_watch_quietly(cli: Cli, server: str) -> None:
+    reader, writer = os.pipe()
+    with cli.start("watch", "unread", server=server, stdout=writer) as watch:
+        os.close(writer)
+        with open(reader) as stdout:
+            assert stdout.readline()
 
-        assert watch.process.wait(20) == 141
-        assert watch.process.stderr is not None
-        assert watch.process.stderr.read() == b""
-
-
-def test_an_interrupted_watch_is_130(world: World, server: str) -> None:
-    with world.running("watch", "interrupted", server=server) as watch:
-        watch.line()
-        watch.send(signal.SIGINT)
-        ended = watch.finish()
-
-    assert ended.code == 130
-    assert ended.err.strip() == ""
+        assert watch.wait() == (141, "", "")
 
 
-def test_on_a_terminal_a_person_reads_a_table_and_a_line_per_change(
-    world: World, server: str, registry: BlockingRegistry
+def test_sigint_exits_with_130(cli: Cli, server: str) -> None:
+    with cli.start("watch", "interrupted", server=server) as watch:
+        watch.read_json()
+        watch.send_signal(signal.SIGINT)
+        result = watch.wait()
+
+    assert result.code == 130
+    assert result.err.strip() == ""
+
+
+def test_terminal_shows_a_table_and_a_line_per_change(
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     register(registry, "shown", "s1")
 
-    def act(terminal: Terminal) -> None:
-        terminal.wait_for("revision")
+    with start_on_terminal(cli, "watch", "shown", server=server) as terminal:
+        terminal.wait_for_stdout("revision")
         register(registry, "shown", "s2")
-        terminal.wait_for("shown/s2")
+        terminal.wait_for_stdout("shown/s2")
         registry.deregister("shown", "s2")
-        terminal.wait_for("deregistered")
-        terminal.process.send_signal(signal.SIGINT)
-
-    shown = world.on_a_terminal("watch", "shown", server=server, then=act)
+        terminal.wait_for_stdout("deregistered")
+        terminal.send_signal(signal.SIGINT)
+        shown = terminal.wait()
 
     assert shown.code == 130
     lines = shown.out.splitlines()
@@ -132,63 +130,64 @@ def test_on_a_terminal_a_person_reads_a_table_and_a_line_per_change(
 
 
 def states(file: Path) -> list[list[str]]:
-    """The ids that each run of the command was told."""
+    """Return the instance ids that each run of the command has received."""
     lines = file.read_text().splitlines() if file.exists() else []
     return [[i["id"] for i in json.loads(line)["instances"]] for line in lines]
 
 
-def test_a_command_is_run_with_the_state_at_first_and_after_each_change(
-    world: World, server: str, registry: BlockingRegistry, tmp_path: Path
+def test_exec_runs_at_the_start_and_after_each_change(
+    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
 ) -> None:
     out, name = tmp_path / "out", tmp_path / "name"
-    command = f'cat >> {out}; echo "$WAYPOST_SERVICE" > {name}'
-    with world.running("watch", "hooked", "--exec", command, server=server) as watch:
-        eventually(lambda: states(out) == [[]], "for the first run")
+    command = f'echo "$WAYPOST_SERVICE" > {name}; cat >> {out}'
+    with cli.start("watch", "hooked", "--exec", command, server=server) as watch:
+        poll_until(lambda: states(out) == [[]], "the first run is complete")
         register(registry, "hooked", "h1")
-        eventually(lambda: states(out) == [[], ["h1"]], "for the second run")
-        ended = watch.stop()
+        poll_until(lambda: states(out) == [[], ["h1"]], "the second run is complete")
+        result = watch.stop()
 
     assert name.read_text().strip() == "hooked"
-    assert ended.out == ""
+    assert result.out == ""
     (last,) = out.read_text().splitlines()[1:]
     assert set(json.loads(last)) == {"service", "revision", "source", "instances"}
 
 
-def test_changes_that_come_together_or_while_it_runs_are_one_run(
-    world: World, server: str, registry: BlockingRegistry, tmp_path: Path
+def test_exec_merges_changes_that_arrive_during_a_run(
+    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
 ) -> None:
     out, gate = tmp_path / "out", tmp_path / "gate"
     command = f"cat >> {out}; until [ -e {gate} ]; do sleep 0.05; done"
-    with world.running("watch", "burst", "--exec", command, server=server):
-        eventually(lambda: states(out) == [[]], "for the first run")
+    with cli.start("watch", "batched", "--exec", command, "--json", server=server) as watch:
+        poll_until(lambda: states(out) == [[]], "the first run has started")
         for number in range(10):
-            register(registry, "burst", f"b{number}")
+            register(registry, "batched", f"b{number}")
+        watch.wait_for_stdout('"b9"')
         gate.touch()
-        everybody = [f"b{number}" for number in range(10)]
-        eventually(lambda: everybody in states(out), "for the run after the burst")
+        all_ids = [f"b{number}" for number in range(10)]
+        poll_until(lambda: all_ids in states(out), "a run has received all instances")
 
-    assert states(out) == [[], everybody]
+    assert states(out) == [[], all_ids]
 
 
-def test_a_command_that_fails_is_told_and_run_again(
-    world: World, server: str, registry: BlockingRegistry, tmp_path: Path
+def test_failed_exec_is_reported_and_runs_again(
+    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
     command = f"cat >> {out}; exit 9"
-    with world.running("watch", "failing", "--exec", command, server=server) as watch:
-        watch.wait_for_error("exited with code 9")
+    with cli.start("watch", "failing", "--exec", command, server=server) as watch:
+        watch.wait_for_stderr("exited with code 9")
         register(registry, "failing", "f1")
-        eventually(lambda: states(out) == [[], ["f1"]], "for the second run")
+        poll_until(lambda: states(out) == [[], ["f1"]], "the second run is complete")
 
 
-def test_a_command_that_does_not_read_its_input_is_no_trouble(
-    world: World, server: str, registry: BlockingRegistry, tmp_path: Path
+def test_exec_command_may_ignore_its_input(
+    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
     command = f"echo ran >> {out}"
-    with world.running("watch", "deaf", "--exec", command, "--json", server=server) as watch:
-        assert watch.line()["event"] == "snapshot"
-        eventually(out.exists, "for the first run")
-        register(registry, "deaf", "d1")
-        assert watch.line()["event"] == "up"
-        eventually(lambda: len(out.read_text().splitlines()) == 2, "for the second run")
+    with cli.start("watch", "unread-input", "--exec", command, "--json", server=server) as watch:
+        assert watch.read_json()["event"] == "snapshot"
+        poll_until(out.exists, "the first run is complete")
+        register(registry, "unread-input", "d1")
+        assert watch.read_json()["event"] == "up"
+        poll_until(lambda: len(out.read_text().splitlines()) == 2, "the second run is complete")

@@ -10,26 +10,28 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cli.programs import WAYPOST, Running, Terminal, World, eventually, is_alive
+from tests.support.ports import free_port
+from tests.support.processes import WAYPOST, Cli, Process, is_alive
+from tests.support.terminal import start_on_terminal
+from tests.support.waiting import poll_until
 from waypost._client.blocking import BlockingRegistry
 
 PROGRAM = """
-    import os, signal, socket, sys, time
+    import os, select, signal, socket, sys, time
 
-    port, report, behaviour = int(sys.argv[1]), sys.argv[2], sys.argv[3]
+    port, report, behavior = int(sys.argv[1]), sys.argv[2], sys.argv[3]
     role = "program"
     workers = []
 
-    def say(*words):
+    def record(*words):
         with open(report, "a") as file:
             print(role, *words, file=file)
 
-    def listener_is_waited_for():
-        import select
+    def has_pending_connection():
         return select.select([listener], [], [], 0)[0]
 
-    def told(number, _):
-        say(signal.Signals(number).name)
+    def handle(number, _):
+        record(signal.Signals(number).name)
         if number in (signal.SIGTERM, signal.SIGINT):
             for pid in workers:
                 os.kill(pid, number)
@@ -40,46 +42,46 @@ PROGRAM = """
     for number in signal.valid_signals():
         if number < 32 and number not in (signal.SIGKILL, signal.SIGSTOP, signal.SIGTSTP):
             if number not in (signal.SIGCHLD, signal.SIGCONT):
-                signal.signal(number, told)
-    if behaviour == "default":
+                signal.signal(number, handle)
+    if behavior == "default":
         for name in "SIGHUP", "SIGUSR1", "SIGQUIT":
             signal.signal(getattr(signal, name), signal.SIG_DFL)
-    if behaviour == "deaf":
+    if behavior == "ignores-sigterm":
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    if behaviour == "late":
+    if behavior == "late":
         while not os.path.exists(report + ".listen"):
             time.sleep(0.02)
     listener = socket.create_server(("127.0.0.1", port))
-    if behaviour == "loading":
-        say("runs", os.getpid())
-        while not listener_is_waited_for():
+    if behavior == "loading":
+        record("runs", os.getpid())
+        while not has_pending_connection():
             time.sleep(0.02)
-        time.sleep(0.3)
-        say("serves")
-    if behaviour == "daemon":
+        time.sleep(0.3)  # It is still loading, so it must not be registered yet.
+        record("serves")
+    if behavior == "daemon":
         if os.fork():
             os._exit(0)
         os.setsid()
         if os.fork():
             os._exit(0)
         role = "daemon"
-    if behaviour == "workers":
+    if behavior == "workers":
         for _ in range(2):
             if pid := os.fork():
                 workers.append(pid)
             else:
                 role = "worker"
-                workers.clear()  # those are no children of this one
+                workers.clear()  # They are siblings of this process.
                 break
-    if behaviour == "orphans":
+    if behavior == "orphans":
         for _ in range(5):
             if os.fork() == 0:
                 if os.fork() == 0:
                     role = "orphan"
-                    say("runs", os.getpid())
+                    record("runs", os.getpid())
                 os._exit(0)
             os.wait()
-    say("runs", os.getpid())
+    record("runs", os.getpid())
     while True:
         listener.accept()[0].close()
 """
@@ -90,7 +92,7 @@ from waypost._client.registration import RegistrationRequest
 async def start(request, start=RegistrationRequest._start):
     registration = await start(request)
     os.kill(os.getpid(), signal.SIGTERM)
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)  # A slow acknowledgment, during which the signal is handled.
     return registration
 
 RegistrationRequest._start = start
@@ -100,21 +102,20 @@ runpy.run_module("waypost")
 
 
 class Program:
-    """A program that says in a file what it is sent."""
+    """A server to wrap. Its processes write their pids and their signals to a file."""
 
     def __init__(self, directory: Path) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            self.port = int(listener.getsockname()[1])
+        self.port = free_port()
         self.script = directory / "program.py"
         self.script.write_text(textwrap.dedent(PROGRAM))
         self.report = directory / "report"
 
-    def command(self, behaviour: str) -> list[str]:
-        return [sys.executable, str(self.script), str(self.port), str(self.report), behaviour]
+    def command(self, behavior: str) -> list[str]:
+        return [sys.executable, str(self.script), str(self.port), str(self.report), behavior]
 
-    def arguments(self, name: str, behaviour: str, *options: str) -> list[str]:
+    def arguments(self, name: str, behavior: str, *options: str) -> list[str]:
         place = ("--host", "127.0.0.1", "--port", str(self.port), "--id", "p1")
-        return ["register", name, *place, *options, "--", *self.command(behaviour)]
+        return ["register", name, *place, *options, "--", *self.command(behavior)]
 
     def output_lines(self) -> list[str]:
         return self.report.read_text().splitlines() if self.report.exists() else []
@@ -137,21 +138,22 @@ def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def ready(provider: Running, program: Program, name: str, processes: int = 1) -> None:
-    provider.wait_for_error(f"Registered {name}/p1")
-    eventually(lambda: len(program.pids()) == processes, "for all of it to run")
+def wait_until_running(provider: Process, program: Program, name: str, processes: int = 1) -> None:
+    provider.wait_for_stderr(f"Registered {name}/p1")
+    poll_until(lambda: len(program.pids()) == processes, "all processes of the program run")
 
 
 @pytest.mark.parametrize("name", ["HUP", "USR1", "USR2", "QUIT", "ALRM", "WINCH", "PWR"])
-def test_signals_are_forwarded_and_the_program_stays_registered(
-    world: World, server: str, registry: BlockingRegistry, program: Program, name: str
+def test_forwarded_signal_keeps_the_program_registered(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program, name: str
 ) -> None:
     service = name.lower()
-    with world.running(*program.arguments(service, "simple"), server=server) as provider:
-        ready(provider, program, service)
-        provider.send(getattr(signal, f"SIG{name}"))
-        eventually(
-            lambda: f"program SIG{name}" in program.output_lines(), "for the program to be told"
+    with cli.start(*program.arguments(service, "simple"), server=server) as provider:
+        wait_until_running(provider, program, service)
+        provider.send_signal(getattr(signal, f"SIG{name}"))
+        poll_until(
+            lambda: f"program SIG{name}" in program.output_lines(),
+            "the program has received the signal",
         )
 
         assert ids(registry, service) == ["p1"]
@@ -160,230 +162,222 @@ def test_signals_are_forwarded_and_the_program_stays_registered(
 
 
 @pytest.mark.parametrize("name", ["HUP", "USR1", "QUIT"])
-def test_a_program_that_a_passed_signal_ends_is_deregistered_and_the_exit_code_says_by_which(
-    world: World, server: str, registry: BlockingRegistry, program: Program, name: str
+def test_fatal_signal_deregisters_and_sets_the_exit_code(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program, name: str
 ) -> None:
     number = getattr(signal, f"SIG{name}")
-    with world.running(*program.arguments("ends", "default"), server=server) as provider:
-        ready(provider, program, "ends")
-        provider.send(number)
+    with cli.start(*program.arguments("ends", "default"), server=server) as provider:
+        wait_until_running(provider, program, "ends")
+        provider.send_signal(number)
 
-        assert provider.finish().code == 128 + number
+        assert provider.wait().code == 128 + number
     assert ids(registry, "ends") == []
     assert not any(map(is_alive, program.pids()))
 
 
-@pytest.mark.parametrize("behaviour", ["simple", "workers", "deaf", "daemon"])
-def test_a_program_ends_when_its_wrapper_is_killed(
-    world: World, server: str, program: Program, behaviour: str
+@pytest.mark.parametrize("behavior", ["simple", "workers", "ignores-sigterm", "daemon"])
+def test_killing_the_wrapper_ends_the_program(
+    cli: Cli, server: str, program: Program, behavior: str
 ) -> None:
-    with world.running(*program.arguments("orphan", behaviour), server=server) as provider:
-        ready(provider, program, "orphan", processes=3 if behaviour == "workers" else 1)
-        provider.send(signal.SIGKILL)
+    with cli.start(*program.arguments("orphan", behavior), server=server) as provider:
+        wait_until_running(provider, program, "orphan", processes=3 if behavior == "workers" else 1)
+        provider.send_signal(signal.SIGKILL)
 
-        eventually(lambda: not any(map(is_alive, program.pids())), "for the program to end")
+        poll_until(lambda: not any(map(is_alive, program.pids())), "the program has exited")
 
 
 def test_killing_the_wrapper_ends_a_program_started_by_a_shell(
-    world: World, server: str, program: Program
+    cli: Cli, server: str, program: Program
 ) -> None:
     arguments = program.arguments("shell", "simple")
     command = arguments[arguments.index("--") + 1 :]
     shell = [*arguments[: -len(command)], "sh", "-c", f"{' '.join(command)}; true"]
-    with world.running(*shell, server=server) as provider:
-        ready(provider, program, "shell")
-        provider.send(signal.SIGKILL)
+    with cli.start(*shell, server=server) as provider:
+        wait_until_running(provider, program, "shell")
+        provider.send_signal(signal.SIGKILL)
 
-        eventually(lambda: not any(map(is_alive, program.pids())), "for the program to end")
+        poll_until(lambda: not any(map(is_alive, program.pids())), "the program has exited")
 
 
-def test_wrapper_and_program_end_when_what_is_between_them_is_killed(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_killing_the_supervisor_ends_wrapper_and_program(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
-    with world.running(*program.arguments("between", "simple"), server=server) as provider:
-        ready(provider, program, "between")
+    with cli.start(*program.arguments("between", "simple"), server=server) as provider:
+        wait_until_running(provider, program, "between")
         (pid,) = program.pids()
         parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-        assert parent != provider.process.pid
+        assert parent != provider.pid
         os.kill(parent, signal.SIGKILL)
 
-        assert provider.finish().code == 128 + signal.SIGKILL
+        assert provider.wait().code == 128 + signal.SIGKILL
     assert not is_alive(pid)
     assert ids(registry, "between") == []
 
 
-def test_each_process_of_a_program_hears_a_signal_once(
-    world: World, server: str, program: Program
-) -> None:
-    with world.running(*program.arguments("once", "workers"), server=server) as provider:
-        ready(provider, program, "once", processes=3)
-        provider.send(signal.SIGHUP)  # what a master does with it is its own matter
-        eventually(lambda: "program SIGHUP" in program.output_lines())
-        ended = provider.stop()
+def test_each_process_receives_a_signal_once(cli: Cli, server: str, program: Program) -> None:
+    with cli.start(*program.arguments("once", "workers"), server=server) as provider:
+        wait_until_running(provider, program, "once", processes=3)
+        provider.send_signal(signal.SIGHUP)  # Only the master receives it.
+        poll_until(
+            lambda: "program SIGHUP" in program.output_lines(), "the program has received SIGHUP"
+        )
+        result = provider.stop()
 
-    assert ended.code == 0
+    assert result.code == 0
     output = sorted(line for line in program.output_lines() if "runs" not in line)
     assert output == ["program SIGHUP", "program SIGTERM", "worker SIGTERM", "worker SIGTERM"]
 
 
-def test_ctrl_c_on_a_terminal_is_heard_once_and_after_the_drain(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_ctrl_c_is_delivered_once_after_the_drain(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
-    def interrupt(terminal: Terminal) -> None:
-        eventually(lambda: ids(registry, "keys") == ["p1"] and len(program.pids()) == 3)
+    with start_on_terminal(cli, *program.arguments("keys", "workers"), server=server) as terminal:
+        terminal.wait_for_stderr("Registered keys/p1")
+        poll_until(lambda: len(program.pids()) == 3, "the workers run")
         terminal.type("\x03")
+        result = terminal.wait()
 
-    ended = world.on_a_terminal(
-        *program.arguments("keys", "workers"), server=server, then=interrupt
-    )
-
-    assert ended.code == 0
-    assert "Drained" in ended.err
+    assert result.code == 0
+    assert "Drained" in result.err
     output = sorted(line for line in program.output_lines() if "runs" not in line)
     assert output == ["program SIGINT", "worker SIGINT", "worker SIGINT"]
 
 
 def test_signal_during_the_registration_still_drains(
-    world: World, server: str, program: Program
+    cli: Cli, server: str, program: Program
 ) -> None:
     command = [sys.executable, "-c", STOPPED_WHILE_REGISTERING]
-    with world.running(
-        *program.arguments("early", "simple"), server=server, command=command
-    ) as run:
-        ended = run.finish()
+    with cli.start(*program.arguments("early", "simple"), server=server, command=command) as run:
+        result = run.wait()
 
-    assert ended.code == 0
-    assert "Drained" in ended.err
+    assert result.code == 0
+    assert "Drained" in result.err
 
 
-def test_a_stopped_job_stops_whole_and_goes_on_whole(
-    world: World, server: str, program: Program
+def test_job_control_stops_and_continues_all_processes(
+    cli: Cli, server: str, program: Program
 ) -> None:
-    with world.running(*program.arguments("job", "workers"), server=server) as provider:
-        ready(provider, program, "job", processes=3)
-        everybody = [provider.process.pid, *program.pids()]
-        provider.send(signal.SIGTSTP)
-        eventually(lambda: {state_of(pid) for pid in everybody} == {"T"}, "for all to stop")
-        provider.send(signal.SIGCONT)
-        eventually(lambda: "T" not in {state_of(pid) for pid in everybody}, "for all to go on")
+    with cli.start(*program.arguments("job", "workers"), server=server) as provider:
+        wait_until_running(provider, program, "job", processes=3)
+        pids = [provider.pid, *program.pids()]
+        provider.send_signal(signal.SIGTSTP)
+        poll_until(lambda: {state_of(pid) for pid in pids} == {"T"}, "all processes are stopped")
+        provider.send_signal(signal.SIGCONT)
+        poll_until(lambda: "T" not in {state_of(pid) for pid in pids}, "all processes continue")
 
         assert provider.stop().code == 0
 
 
-def test_a_program_that_goes_into_the_background_stays_registered_until_it_ends(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_daemon_stays_registered_until_it_exits(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
-    with world.running(*program.arguments("daemon", "daemon"), server=server) as provider:
-        ready(provider, program, "daemon")
+    with cli.start(*program.arguments("daemon", "daemon"), server=server) as provider:
+        wait_until_running(provider, program, "daemon")
         (pid,) = program.pids("daemon")
-        provider.send(signal.SIGHUP)
-        eventually(lambda: "daemon SIGHUP" in program.output_lines(), "for the daemon to be told")
+        provider.send_signal(signal.SIGHUP)
+        poll_until(
+            lambda: "daemon SIGHUP" in program.output_lines(), "the daemon has received SIGHUP"
+        )
         assert ids(registry, "daemon") == ["p1"]
-        ended = provider.stop()
+        result = provider.stop()
 
-    assert ended.code == 0
+    assert result.code == 0
     assert "daemon SIGTERM" in program.output_lines()
     assert not is_alive(pid)
 
 
-def test_a_daemon_that_ends_by_itself_ends_the_wrapper(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_daemon_exit_ends_the_wrapper(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
-    with world.running(*program.arguments("gone", "daemon"), server=server) as provider:
-        ready(provider, program, "gone")
+    with cli.start(*program.arguments("gone", "daemon"), server=server) as provider:
+        wait_until_running(provider, program, "gone")
         os.kill(program.pids("daemon")[0], signal.SIGKILL)
 
-        assert provider.finish().code == 0
+        assert provider.wait().code == 0
     assert ids(registry, "gone") == []
 
 
-def test_the_signal_that_a_program_ends_by_can_be_named_and_comes_after_the_drain(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_stop_signal_option_is_sent_after_the_drain(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     arguments = program.arguments("named", "default", "--stop-signal", "quit")
     for sent in (signal.SIGTERM, signal.SIGQUIT):
         program.report.unlink(missing_ok=True)
-        with world.running(*arguments, server=server) as provider:
-            ready(provider, program, "named")
+        with cli.start(*arguments, server=server) as provider:
+            wait_until_running(provider, program, "named")
             consumer = registry.service("named")
             consumer.ready()
-            provider.send(sent)
-            ended = provider.finish()
+            provider.send_signal(sent)
+            result = provider.wait()
 
-        assert "Drained, confirmed by 1 of 1 watcher" in ended.err
-        assert ended.code == 128 + signal.SIGQUIT
+        assert "Drained, confirmed by 1 of 1 watcher" in result.err
+        assert result.code == 128 + signal.SIGQUIT
 
 
-def test_orphaned_processes_are_reaped(world: World, server: str, program: Program) -> None:
+def test_orphaned_processes_are_reaped(cli: Cli, server: str, program: Program) -> None:
     arguments = program.arguments("init", "orphans")
-    with world.running(*arguments, server=server) as provider:
-        ready(provider, program, "init", processes=6)
+    with cli.start(*arguments, server=server) as provider:
+        wait_until_running(provider, program, "init", processes=6)
         orphans = program.pids("orphan")
 
-        eventually(
+        poll_until(
             lambda: not any(Path(f"/proc/{pid}").exists() for pid in orphans),
-            "for the orphans to be let go of",
+            "the orphans are reaped",
         )
         assert provider.stop().code == 0
 
 
-def test_a_program_that_listens_before_it_can_serve_is_registered_when_it_serves(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_listening_program_is_registered_once_it_accepts(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with (
         registry.watch("loading") as watch,
-        world.running(*program.arguments("loading", "loading"), server=server) as provider,
+        cli.start(*program.arguments("loading", "loading"), server=server) as provider,
     ):
         assert next(watch).kind == "up"
         assert "program serves" in program.output_lines()
         provider.stop()
 
 
-def test_a_program_that_is_slow_to_start_is_registered_when_it_has(
-    world: World, server: str, registry: BlockingRegistry, program: Program
+def test_slow_program_is_registered_once_it_listens(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
-    with world.running(*program.arguments("late", "late"), server=server) as provider:
-        provider.wait_for_error("will be registered once the port is open")
+    with cli.start(*program.arguments("late", "late"), server=server) as provider:
+        provider.wait_for_stderr("will be registered once the port is open")
         assert ids(registry, "late") == []
         Path(f"{program.report}.listen").touch()
-        ready(provider, program, "late")
+        wait_until_running(provider, program, "late")
 
         assert provider.stop().code == 0
 
 
-def test_a_program_goes_on_for_as_long_as_callers_need_to_notice(
-    world: World, server: str, program: Program
-) -> None:
+def test_program_keeps_serving_during_linger(cli: Cli, server: str, program: Program) -> None:
     arguments = program.arguments("linger", "simple", "--linger", "1h")
-    with world.running(*arguments, server=server) as provider:
-        ready(provider, program, "linger")
-        provider.send(signal.SIGTERM)
-        provider.wait_for_error("Drained")
+    with cli.start(*arguments, server=server) as provider:
+        wait_until_running(provider, program, "linger")
+        provider.send_signal(signal.SIGTERM)
+        provider.wait_for_stderr("Drained")
         socket.create_connection(("127.0.0.1", program.port)).close()
         assert "program SIGTERM" not in program.output_lines()
 
         assert provider.stop().code == 0
 
 
-def test_as_the_first_process_of_a_container_it_lets_go_of_all_orphans_and_ends_when_told(
-    world: World, server: str, program: Program
-) -> None:
+def test_wrapper_as_pid_1_reaps_orphans_and_stops(cli: Cli, server: str, program: Program) -> None:
     container = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
-    with world.running(
+    with cli.start(
         *program.arguments("init", "simple"),
         server=server,
         command=[*container, "--mount-proc", *WAYPOST],
     ) as outside:
-        ready(outside, program, "init")
-        (first,) = map(int, _children_of(outside.process.pid))
+        wait_until_running(outside, program, "init")
+        (first,) = map(int, _children_of(outside.pid))
         enter = ["nsenter", "--target", str(first), "--user", "--preserve-credentials", "--pid"]
         subprocess.run([*enter, "sh", "-c", "sleep 0 & exit"], check=True)
 
-        eventually(
-            lambda: len(_children_of(first)) == 1, "for the orphan of another program to be let go"
-        )
+        poll_until(lambda: len(_children_of(first)) == 1, "the other program's orphan is reaped")
         os.kill(first, signal.SIGTERM)
-        assert outside.finish().code == 0
+        assert outside.wait().code == 0
 
 
 def _children_of(pid: int) -> list[str]:

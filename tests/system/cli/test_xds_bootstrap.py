@@ -1,30 +1,32 @@
+"""Tests for ``waypost xds-bootstrap``."""
+
 import json
 from typing import Any
 
 import pytest
 
-from tests.system.cli.programs import World
+from tests.support.processes import Cli
 
 
-def bootstrap(world: World, *options: str) -> Any:
-    done = world.run("xds-bootstrap", *options)
-    assert done.code == 0, done.err
-    return json.loads(done.out)
+def bootstrap(cli: Cli, *options: str) -> Any:
+    result = cli.run("xds-bootstrap", *options)
+    assert result.code == 0, result.err
+    return json.loads(result.out)
 
 
-def uris(printed: Any) -> list[str]:
-    return [server["server_uri"] for server in printed["xds_servers"]]
+def uris(config: Any) -> list[str]:
+    return [server["server_uri"] for server in config["xds_servers"]]
 
 
-def test_it_has_what_the_pickiest_client_needs(world: World) -> None:
-    printed = bootstrap(world, "--zone", "north", "--id", "c1")
+def test_bootstrap_has_all_fields_that_clients_require(cli: Cli) -> None:
+    config = bootstrap(cli, "--zone", "north", "--id", "c1")
 
-    assert printed["node"] == {
+    assert config["node"] == {
         "id": "c1",
         "locality": {"region": "", "zone": "north", "sub_zone": ""},
     }
-    assert uris(printed) == ["127.0.0.1:8502"]
-    assert printed["xds_servers"][0]["channel_creds"] == [{"type": "insecure"}]
+    assert uris(config) == ["127.0.0.1:8502"]
+    assert config["xds_servers"][0]["channel_creds"] == [{"type": "insecure"}]
 
 
 @pytest.mark.parametrize(
@@ -37,15 +39,15 @@ def test_it_has_what_the_pickiest_client_needs(world: World) -> None:
         ("10.0.0.1,b.example", ["10.0.0.1:8502", "b.example:8502"]),
     ],
 )
-def test_several_nodes_are_one_target_where_they_can_be(
-    world: World, servers: str, targets: list[str]
+def test_ip_addresses_are_merged_into_one_target(
+    cli: Cli, servers: str, targets: list[str]
 ) -> None:
-    assert uris(bootstrap(world, "--server", servers)) == targets
+    assert uris(bootstrap(cli, "--server", servers)) == targets
 
 
 @pytest.mark.parametrize("servers", ["", "10.0.0.1:http", ":8502", "10.0.0.1:0", "a,,b"])
-def test_invalid_server_address_is_rejected(world: World, servers: str) -> None:
-    done = world.run("xds-bootstrap", "--server", servers)
+def test_invalid_server_address_is_rejected(cli: Cli, servers: str) -> None:
+    result = cli.run("xds-bootstrap", "--server", servers)
 
-    assert done.code == 64
-    assert "is not a valid address. Use HOST:PORT" in done.err
+    assert result.code == 64
+    assert "is not a valid address. Use HOST:PORT" in result.err
