@@ -78,11 +78,8 @@ def _entry_for(path: Path, entries: Iterable[str]) -> str:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Reject duplicate test ids, and choose the order and grouping of the tests."""
+    """Reject duplicate test ids, and choose the order of the tests."""
     names = Counter(item.nodeid for item in items)
     if twice := [name for name, count in names.items() if count > 1]:
         raise pytest.UsageError(f"parallel workers would run only one test of each name: {twice}")
-    for item in items:
-        if _entry_for(item.path, ["system/docs"]):
-            item.add_marker(pytest.mark.xdist_group("pages"))  # The pages use the same ports.
     items.sort(key=lambda item: not _entry_for(item.path, [LONGEST]))

@@ -73,7 +73,7 @@ def _text(host: "Any") -> str:
 
 
 def install() -> None:
-    """Turn the guard on for the rest of the process's life."""
+    """Turn the guard on until the process exits."""
     sys.addaudithook(_audit)
     if "uvloop" in sys.modules:
         _guard_uvloop()

@@ -11,6 +11,8 @@ from pathlib import Path
 from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
 
 from tests.support.downloads import cached
+from tests.support.processes import Process
+from tests.support.waiting import TIMEOUT_S
 
 VIEWS = (
     "overview",
@@ -25,7 +27,7 @@ VIEWS = (
     "access",
 )
 AXE = "axe-core@4.10.3"
-expect.set_options(timeout=30_000)
+expect.set_options(timeout=TIMEOUT_S * 1000)
 
 
 @contextmanager
@@ -39,9 +41,10 @@ def launched(*options: str) -> Iterator[Browser]:
 
 @contextmanager
 def chromium() -> Iterator[Page]:
-    """A page, whose log must stay free of errors."""
+    """Yield a page, and check afterwards that it logged no error."""
     with launched() as browser:
         page = browser.new_page(viewport={"width": 1400, "height": 900})
+        page.set_default_timeout(TIMEOUT_S * 1000)
         errors: list[object] = []
         page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
         page.on(
@@ -60,18 +63,18 @@ def _is_fault(line: ConsoleMessage) -> bool:
 
 @contextmanager
 def demo() -> Iterator[str]:
-    with subprocess.Popen(
-        [sys.executable, "-um", "waypost", "demo", "console"], stdout=subprocess.PIPE, text=True
-    ) as process:
+    """Run ``waypost demo console``, and yield its URL."""
+    with Process([sys.executable, "-um", "waypost", "demo", "console"]) as process:
         try:
-            yield next(url for line in process.stdout for url in re.findall(r"http://\S+", line))
+            yield process.expect(lambda: re.search(r"(http://\S+)\s", process.out), "it has a URL")[
+                1
+            ]
         finally:
-            process.terminate()
-            process.communicate()
+            process.stop()
 
 
 def faults_of(page: Page) -> list[str]:
-    """What is cut off, and what axe-core finds serious."""
+    """Return the elements that are cut off, and the serious violations that axe-core finds."""
 
     def install(folder: Path) -> None:
         subprocess.run(["npm", "install", "--silent", "--prefix", folder, AXE], check=True)

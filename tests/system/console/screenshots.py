@@ -8,14 +8,17 @@ import argparse
 import asyncio
 import resource
 import tempfile
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import httpx2
 
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.console.browser import VIEWS, chromium, faults_of
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
-from tests.system.processes.cluster import ClusterProcesses
 from waypost import Registration
 
 SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
@@ -33,20 +36,25 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
         (await http.put("rollouts/orders", json=plan)).raise_for_status()
         return added
 
+    async def wait_for_rollout(condition: Callable[[Any], bool], stage: str) -> None:
+        async def is_reached() -> bool:
+            return condition((await http.get("rollouts/orders")).json())
+
+        await wait_until(is_reached, f"the rollout reaches {stage}", timeout_s=TIMEOUT_S + seconds)
+
+    # The pauses space the events out on the charts.
     for number in range(70):
         body = {"key": f"config/flag-{number}", "value": "on", "revision": 0}
         (await http.post("keys", json=body)).raise_for_status()
     await asyncio.sleep(seconds * 0.2)
     faulty = await roll_out("2.15", range(5, 7), SHOP["orders"]._replace(error_rate=0.2))
-    while (await http.get("rollouts/orders")).json()["state"] == "running":
-        await asyncio.sleep(1)
+    await wait_for_rollout(lambda rollout: rollout["state"] != "running", "the rollback")
     await asyncio.sleep(seconds * 0.1)
     for instance in faulty:
         await instance.deregister()
     await asyncio.sleep(seconds * 0.1)
     await roll_out("2.16", range(7, 9), SHOP["orders"]._replace(latency_ms=12))
-    while (await http.get("rollouts/orders")).json()["step"] < 2:
-        await asyncio.sleep(1)
+    await wait_for_rollout(lambda rollout: rollout["step"] >= 2, "the third step")
     await asyncio.sleep(seconds * 0.08)  # About half of the last step before 100%.
 
 
@@ -80,7 +88,7 @@ async def run(cluster: ClusterProcesses, options: argparse.Namespace) -> None:
     url = f"http://{cluster.nodes['a'].http}/"
     async with AsyncExitStack() as stack:
         http = await stack.enter_async_context(
-            httpx2.AsyncClient(base_url=f"{url}api/v1", timeout=60)
+            httpx2.AsyncClient(base_url=f"{url}api/v1", timeout=TIMEOUT_S)
         )
         await cluster.leader()
         shop = Shop(cluster.addresses, stack)
@@ -107,7 +115,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory() as directory:
         cluster = ClusterProcesses(Path(directory), "--backup-dir", f"{directory}/backups")
-        with cluster.started():
+        with cluster:
             asyncio.run(run(cluster, options))
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import httpx2
 
 import waypost
+from tests.support.waiting import TIMEOUT_S
 from waypost.errors import WaypostError
 
 
@@ -93,7 +94,7 @@ class Shop:
                         self._stack.callback(task.cancel)
 
     async def _connect(self) -> waypost.Registry:
-        client = waypost.connect(random.choice(self._nodes), cache_dir=None, timeout=60)
+        client = waypost.connect(random.choice(self._nodes), cache_dir=None, timeout=TIMEOUT_S)
         return await self._stack.enter_async_context(client)
 
     async def add(
@@ -104,6 +105,7 @@ class Shop:
         async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(EOFError, OSError, asyncio.CancelledError):
                 while await reader.readuntil(b"\r\n\r\n"):
+                    # The simulated latency.
                     await asyncio.sleep(service.latency_ms * random.lognormvariate(0, 0.4) / 1000)
                     status = 503 if random.random() < service.error_rate else 200
                     writer.write(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status)

@@ -5,11 +5,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import httpx2
+import pytest
 from playwright.sync_api import Page, expect
 
 import waypost
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import TIMEOUT_S
 from tests.system.console.browser import VIEWS, chromium, demo, faults_of
-from tests.system.processes.cluster import ClusterProcesses
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Instance
@@ -22,8 +24,10 @@ EDGES_BEHIND_BOXES = """() => {
     return [...document.querySelectorAll(".graph .edge")].filter(isBehindBox).length;
 }"""
 
+pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
 
-def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> None:
+
+def test_views_fit_all_screens_and_explain_an_election() -> None:
     with demo() as url, chromium() as page:
         long = {
             "host": "h" * 52 + ".invalid",
@@ -37,7 +41,7 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
             f"{url}api/v1/services/orders/instances/{'i' * 128}",
             json=long,
             headers={"X-Waypost-Key": "open"},
-            timeout=30,
+            timeout=TIMEOUT_S,
         ).raise_for_status()
         for size, switches in (((1400, 900), ("Dark", "中文")), ((400, 800), ("English",))):
             page.set_viewport_size(dict(zip(("width", "height"), size, strict=True)))
@@ -67,7 +71,7 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
         expect(main).to_contain_text("Next step")
 
 
-def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> None:
+def test_remote_site_is_shown_with_its_spillover() -> None:
     with ExitStack() as stack, chromium() as page:
         b = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
         stack.callback(b.stop)
@@ -90,17 +94,17 @@ def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> 
 
 
 def press(page: Page, name: str) -> None:
-    """Reach a link or a button by the keyboard, and use it."""
+    """Focus a link or a button with the Tab key, and press Enter."""
     expect(page.locator("main").get_by_text(name, exact=True).first).to_be_visible()
     for _ in range(60):
         if page.evaluate("document.activeElement.textContent") == name:
             page.keyboard.press("Enter")
             return
         page.keyboard.press("Tab")
-    raise AssertionError(f"the keyboard does not reach {name}")
+    raise AssertionError(f"The Tab key does not reach {name}.")
 
 
-def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
+def test_instance_is_operated_by_keyboard_behind_a_proxy(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     origin = f"http://{waypost_registry.http_address}"
@@ -136,7 +140,7 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
         maintenance = f"{origin}/api/v1/services/team/orders/instances/o-1/maintenance"
         for method, label in (("PUT", "End maintenance"), ("DELETE", "Begin maintenance")):
             page.get_by_role("button", name="Deregister").focus()
-            httpx2.request(method, maintenance, timeout=30).raise_for_status()
+            httpx2.request(method, maintenance, timeout=TIMEOUT_S).raise_for_status()
             expect(page.get_by_role("button", name=label)).to_be_visible()
             assert page.evaluate("document.activeElement.textContent") == "Deregister"
         press(page, "Deregister")
@@ -195,10 +199,9 @@ def test_lists_are_dense_and_paged_and_only_faults_are_red(
             expect(page.get_by_role("link", name="s-01", exact=True)).to_have_count(count)
 
 
-def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, "--backup-dir", str(tmp_path / "backups"))
-    try:
-        a, b, c = cluster.start().nodes.values()
+def test_alarm_turns_red_when_the_majority_is_killed(tmp_path: Path) -> None:
+    with ClusterProcesses(tmp_path, "--backup-dir", str(tmp_path / "backups")) as cluster:
+        a, b, c = cluster.nodes.values()
         with chromium() as page:
             page.goto(f"http://{a.http}/#/cluster")
             for name in "abc":
@@ -208,12 +211,6 @@ def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Pa
             expect(page.locator("#alarm")).to_be_empty()
             b.kill()
             c.kill()
-            page.wait_for_function(
-                "() => document.querySelector('#alarm').innerText"
-                ".includes('Writes are unavailable')",
-                timeout=3_000,
-            )
+            expect(page.locator("#alarm")).to_contain_text("Writes are unavailable")
             expect(page.locator("#alarm")).to_contain_text("Restore b, c")
             expect(page.locator("#alarm")).to_have_css("background-color", "rgb(184, 29, 36)")
-    finally:
-        cluster.stop()

@@ -2,8 +2,6 @@
 
 import json
 import secrets
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +12,16 @@ import httpx2
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import WAYPOST, run_process
+from tests.support.waiting import TIMEOUT_S
 from tests.system.console.browser import VIEWS, faults_of, launched
-from tests.system.processes.cluster import ClusterProcesses
 from waypost._cli.ui import PageServer, RegistryHttp
 
 INSTANCE = "#/instance?service=orders&id=orders-1"
 CONSOLE = {"X-Waypost-Console": "1"}
+
+pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
 
 
 class Secured:
@@ -32,18 +34,23 @@ class Secured:
         self.bearer = {"Authorization": f"Bearer {self.admin.partition('@')[0]}"}
         url = f"{self.url('a')}api/v1/services/orders/instances/orders-1"
         body = {"host": "127.0.0.2", "port": 1, "ttl": 0}
-        httpx2.put(url, json=body, headers=self.bearer, verify=False, timeout=30).raise_for_status()
+        httpx2.put(
+            url, json=body, headers=self.bearer, verify=False, timeout=TIMEOUT_S
+        ).raise_for_status()
 
     def run(self, *arguments: str) -> str:
         where = ["--server", self.nodes["a"].address, "--secret-file", str(self._secret)]
-        command = [sys.executable, "-m", "waypost", *arguments, *where, "--json"]
-        return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+        result = run_process([*WAYPOST, *arguments, *where, "--json"])
+        assert result.code == 0, result
+        return result.out
 
     def allow(self, name: str, *options: str) -> str:
         return json.loads(self.run("allow", name, *options))["waypost"]
 
     def url(self, node: str) -> str:
-        session = httpx2.get(f"http://{self.nodes[node].http}/api/v1/session", timeout=30).json()
+        session = httpx2.get(
+            f"http://{self.nodes[node].http}/api/v1/session", timeout=TIMEOUT_S
+        ).json()
         return f"https://127.0.0.1:{session['https_port']}/"
 
 
@@ -54,7 +61,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     secret.touch(0o600)
     secret.write_text(secrets.token_hex())
     options = "--secret-file", str(secret), "--https-port", "0"
-    with ClusterProcesses(directory, *options).started() as processes:
+    with ClusterProcesses(directory, *options) as processes:
         yield Secured(processes, secret)
 
 
@@ -69,6 +76,7 @@ def page(browser: Browser) -> Iterator[Page]:
     """Return a page of a phone's size, in a browser without cookies."""
     size = {"width": 400, "height": 800}
     with browser.new_context(ignore_https_errors=True, viewport=size) as context:
+        context.set_default_timeout(TIMEOUT_S * 1000)
         errors: list[object] = []
         context.on("weberror", lambda error: errors.append(error.error))
         yield context.new_page()
@@ -86,9 +94,7 @@ def log_in(page: Page, url: str, token: str) -> None:
     expect(page.get_by_role("button", name="Log out")).to_be_visible()
 
 
-def test_shared_link_leads_through_the_login_and_logout_ends_it_on_every_node(
-    cluster: Secured, page: Page
-) -> None:
+def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> None:
     a, b, c = map(cluster.url, "abc")
     page.goto(a + INSTANCE)
     submit(page, "wrong")
@@ -107,7 +113,7 @@ def test_shared_link_leads_through_the_login_and_logout_ends_it_on_every_node(
 
     def status_at(url: str) -> int:
         return httpx2.get(
-            f"{url}api/v1/audit", headers=copied, verify=False, timeout=30
+            f"{url}api/v1/audit", headers=copied, verify=False, timeout=TIMEOUT_S
         ).status_code
 
     other = page.context.new_page()
@@ -124,7 +130,7 @@ def test_shared_link_leads_through_the_login_and_logout_ends_it_on_every_node(
     assert '"log-out"' in cluster.run("audit", "--by", "ann")
 
 
-def test_session_follows_grants_and_ends_with_a_revocation(cluster: Secured, page: Page) -> None:
+def test_session_follows_grants_and_ends_on_revocation(cluster: Secured, page: Page) -> None:
     log_in(page, cluster.url("b") + "#/access", cluster.allow("bob", "--viewer"))
     expect(page.locator("main")).to_contain_text("view everything")
     cluster.run("allow", "bob", "--resolve", "orders", "--replace")
@@ -143,7 +149,7 @@ def test_session_ends_when_its_token_expires(cluster: Secured, page: Page) -> No
     expect(page.locator("h1")).to_contain_text("orders-1")
 
 
-def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page) -> None:
+def test_viewer_sees_every_view_behind_a_proxy(cluster: Secured, page: Page) -> None:
     origin = f"http://{cluster.nodes['a'].http}"
     page.route("**", lambda route: route.abort())
     page.route(
@@ -164,9 +170,7 @@ def test_viewer_sees_every_view_below_a_proxys_path(cluster: Secured, page: Page
     expect(page.locator("header nav")).to_contain_text("Load balancingTokens and audit")  # No keys.
 
 
-def test_page_on_another_port_can_neither_use_a_session_nor_log_in(
-    cluster: Secured, page: Page
-) -> None:
+def test_page_on_another_port_cannot_use_the_session(cluster: Secured, page: Page) -> None:
     """Another port is the same site, so the browser does attach a SameSite=Strict cookie."""
 
     class Blank(BaseHTTPRequestHandler):
@@ -195,7 +199,7 @@ def test_page_on_another_port_can_neither_use_a_session_nor_log_in(
         assert page.evaluate(post, [*request, {"headers": CONSOLE}]) == "blocked"
 
     assert page.context.cookies() == cookies
-    orders = httpx2.get(f"{url}api/v1/services/orders", headers=cluster.bearer, timeout=30)
+    orders = httpx2.get(f"{url}api/v1/services/orders", headers=cluster.bearer, timeout=TIMEOUT_S)
     assert [each["health"] for each in orders.json()["instances"]] == ["passing"]
 
 
@@ -221,21 +225,20 @@ def test_ui_command_works_in_several_tabs_of_one_browser(
             expect(tab.locator("main")).to_contain_text("orders")
             expect(tab.locator("header")).to_contain_text("ann")
             tab.close()
-        with browser.new_page() as stranger:
-            stranger.goto(proxy.link)
-            expect(stranger.locator("main")).to_contain_text("Run 'waypost ui' again")
+        with browser.new_page() as other_browser_tab:
+            other_browser_tab.goto(proxy.link)
+            expect(other_browser_tab.locator("main")).to_contain_text("Run 'waypost ui' again")
         proxy.shutdown()
 
 
-def test_session_survives_a_restart_and_login_needs_no_quorum(cluster: Secured, page: Page) -> None:
+def test_session_survives_restart_and_login_needs_no_quorum(cluster: Secured, page: Page) -> None:
     a, b, c = cluster.nodes.values()
     log_in(page, cluster.url("a"), cluster.admin)
     page.goto("about:blank")
     for node in (c, b, a):
         node.stop()
     try:
-        a.begin()
-        a.wait_ready()
+        a.start()
         page.goto(cluster.url("a"))
         expect(page.locator("#alarm")).to_contain_text("Writes are unavailable")
         with page.expect_event("dialog") as warning:

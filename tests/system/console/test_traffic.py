@@ -4,9 +4,11 @@ import asyncio
 import re
 from contextlib import AsyncExitStack
 
+import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
+from tests.support.waiting import TIMEOUT_S
 from tests.system.console.browser import chromium, faults_of
 from tests.system.console.shop import Service, Shop
 from waypost._server.app import ServerThread
@@ -18,6 +20,8 @@ SERVICES = {
     "orders": Service(1, 1),
     "broken": Service(1, 1, error_rate=0.5),
 }
+
+pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
 
 
 def act(page: Page, name: str, fields: dict[str, str] | None = None) -> None:
@@ -48,12 +52,12 @@ def operate_split_and_rollout(page: Page) -> None:
         expect(rollout.locator(".badge")).to_have_text(state)
 
     act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 100"})
-    expect(rollout.locator(".badge")).to_have_text("rolled back", timeout=90_000)
+    expect(rollout.locator(".badge")).to_have_text("rolled back", timeout=2 * TIMEOUT_S * 1000)
     expect(rollout.locator(".verdict")).to_contain_text("fails more often")
 
 
 def read_charts(page: Page) -> None:
-    expect(page.locator("time-chart")).to_have_count(3, timeout=60_000)
+    expect(page.locator("time-chart")).to_have_count(3)
     chart = page.locator("time-chart").first
     expect(chart).to_contain_text("2.15")
     width = chart.locator(".u-over").bounding_box()["width"]
@@ -96,7 +100,7 @@ def browse(url: str) -> None:
         expect(page.locator(".graph .route.bad", has_text="broken")).to_contain_text("% err")
 
 
-def test_a_rollout_is_operated_and_its_traffic_is_shown() -> None:
+def test_rollout_is_operated_and_its_traffic_is_shown() -> None:
     async def run() -> None:
         async with AsyncExitStack() as stack:
             node = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
@@ -145,7 +149,7 @@ def test_hanging_or_disputed_service_does_not_look_healthy(
         page.unroute_all(behavior="wait")
 
 
-def test_service_page_handles_odd_names_and_versions_and_says_when_it_is_stale(
+def test_service_page_handles_odd_names_and_stale_data(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     url, markup = f"http://{waypost_registry.http_address}/", '"><img src=x>'

@@ -14,24 +14,26 @@ import contextlib
 import os
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.paths import ROOT
+from tests.support.processes import Process
+from tests.support.waiting import TIMEOUT_S
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
-BLOCK_S = 60
+BLOCK_TIMEOUT_S = 3 * TIMEOUT_S
+"""One block can start a dozen commands, or run the simulator."""
 _FENCE = re.compile(
     r'^```(python|console)(?: title="(test_\w+\.py)")?\n(.*?)^```', re.MULTILINE | re.DOTALL
 )
 
 
 class Block(NamedTuple):
-    """A code block that runs."""
+    """A runnable code block."""
 
     line: int
     language: str
@@ -40,7 +42,7 @@ class Block(NamedTuple):
 
 
 def blocks_of(page: str) -> list[Block]:
-    """The blocks of a page, in order."""
+    """Return the runnable blocks of a page, in order."""
     text = (ROOT / page).read_text("utf-8")
     return [
         Block(text.count("\n", 0, match.start()) + 1, *match.groups())
@@ -50,7 +52,7 @@ def blocks_of(page: str) -> list[Block]:
 
 @contextlib.contextmanager
 def environment(directory: Path) -> Iterator[dict[str, str]]:
-    """A registry, named in the environment as a reader would have it."""
+    """Run a registry, and yield an environment with its addresses."""
     ports = {"native_port": 0, "http_port": 0, "dns_port": 0, "xds_port": 0}
     thread = ServerThread(ServerConfig(**ports)).start()
     try:
@@ -70,51 +72,34 @@ def environment(directory: Path) -> Iterator[dict[str, str]]:
 
 
 def run_page(page: str, directory: Path) -> None:
-    """Run every block in order; what one leaves in the background ends with the page."""
-    groups: list[int] = []
-    here = directory / "here"
-    here.mkdir()
-    with environment(directory) as environ:
-        try:
-            for block in blocks_of(page):
-                _run(page, block, environ, directory, here, groups)
-        finally:
-            for group in groups:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(group, signal.SIGTERM)
+    """Run every block in order, and then end the programs that they left in the background."""
+    working_directory, output = directory / "page", directory / "output"
+    working_directory.mkdir()
+    with environment(directory) as env, contextlib.ExitStack() as stack:
+        for block in blocks_of(page):
+            # A program in the background would keep a pipe open.
+            with output.open("w") as file:
+                process = Process(
+                    _command(block, directory),
+                    cwd=working_directory,
+                    env=env,
+                    stdout=file,
+                    stderr=file,
+                    start_new_session=True,
+                )
+            stack.callback(_end_group, stack.enter_context(process).pid)
+            code = process.wait(BLOCK_TIMEOUT_S).code
+            assert code == 0, f"{page}:{block.line} ended with {code}:\n{output.read_text()}"
 
 
-def _run(
-    page: str,
-    block: Block,
-    environ: dict[str, str],
-    directory: Path,
-    here: Path,
-    groups: list[int],
-) -> None:
-    # Not through a pipe: a program left in the background would hold it open.
-    with (directory / "output").open("w+") as output:
-        process = subprocess.Popen(
-            _command(block, directory),
-            cwd=here,
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-        groups.append(process.pid)
-        try:
-            code: int | str = process.wait(BLOCK_S)
-        except subprocess.TimeoutExpired:
-            code = f"no end within {BLOCK_S} s"
-        output.seek(0)
-        assert code == 0, f"{page}:{block.line} ended with {code}:\n{output.read()}"
+def _end_group(group: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(group, signal.SIGTERM)
 
 
 def _command(block: Block, directory: Path) -> list[str]:
     if block.language == "console":
-        # A watch that `timeout` ends did what it should: 124 is its end.
+        # The pages end a watch with `timeout`, which then exits with 124.
         lines = re.findall(r"^\$ (.*)$", block.content, re.MULTILINE)
         script = (line if line.endswith("&") else f"{line} || [ $? = 124 ]" for line in lines)
         return ["bash", "-ec", "\n".join(script)]

@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.docs.runner import ROOT, run_page
+from tests.support.namespaces import private_loopback
+from tests.support.paths import ROOT
+from tests.system.docs.runner import blocks_of, run_page
 
 ELSEWHERE = {
     "README.md": "tests/system/platforms/test_laptop.py",
@@ -14,7 +16,7 @@ ELSEWHERE = {
     "docs/how-to/python-client.md": "tests/system/client/test_page.py",
     "design/wal-format.md": "tests/unit/consensus/storage/test_wal_format_page.py",
 }
-"""Pages whose code is run by tests of their own, and where."""
+"""The pages that have their own tests, and the files of those tests."""
 PAGES = sorted(
     str(page.relative_to(ROOT))
     for folder in ("docs", "design")
@@ -23,13 +25,17 @@ PAGES = sorted(
 PAGES.append("README.zh.md")
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in ELSEWHERE])
-def test_the_page_runs_as_it_stands(page: str, tmp_path: Path) -> None:
-    run_page(page, tmp_path)
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if blocks_of(page) and page not in ELSEWHERE]
+)
+def test_page_runs_as_written(page: str, tmp_path: Path) -> None:
+    with private_loopback():  # The pages use fixed ports.
+        run_page(page, tmp_path)
 
 
 @pytest.mark.parametrize(("page", "tests"), ELSEWHERE.items())
-def test_the_page_is_run_where_it_is_said_to_be(page: str, tests: str) -> None:
+def test_page_with_its_own_tests_is_named_there(page: str, tests: str) -> None:
     assert (ROOT / page).exists()
     assert Path(page).name in (ROOT / tests).read_text()
 
@@ -39,7 +45,7 @@ def _without_code(page: Path) -> str:
 
 
 def _anchors_of(page: Path) -> set[str]:
-    """What a link may name after the ``#``, made from the headings as GitHub does it."""
+    """Return the anchors of a page, derived from the headings as GitHub does."""
     headings = re.findall(r"^#+ (.*)$", _without_code(page), re.MULTILINE)
     anchors = {re.sub(r"[^\w\- ]", "", text).lower().replace(" ", "-") for text in headings}
     return anchors | set(re.findall(r"^::: (.*)$", page.read_text(), re.MULTILINE))
@@ -49,7 +55,7 @@ def _anchors_of(page: Path) -> set[str]:
     "page",
     [*PAGES, "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"],
 )
-def test_every_link_leads_to_a_page_and_a_heading_that_exist(page: str) -> None:
+def test_links_lead_to_existing_pages_and_headings(page: str) -> None:
     for link in re.findall(r"\]\((?!http)([^)\s]+)\)", _without_code(ROOT / page)):
         name, _, anchor = link.partition("#")
         target = (ROOT / page).parent / name if name else ROOT / page
@@ -57,7 +63,7 @@ def test_every_link_leads_to_a_page_and_a_heading_that_exist(page: str) -> None:
         assert not anchor or anchor in _anchors_of(target), link
 
 
-def test_every_threat_names_a_test_that_exists() -> None:
+def test_every_threat_names_an_existing_test() -> None:
     named = re.findall(r"`(test_\w+)`", (ROOT / "design/threats.md").read_text())
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
 
@@ -66,7 +72,7 @@ def test_every_threat_names_a_test_that_exists() -> None:
 
 
 def test_no_text_suggests_installing_from_a_package_index() -> None:
-    reported = re.compile(r"pip install '?waypost\b")
+    command = re.compile(r"pip install '?waypost\b")
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]
 
-    assert [str(path) for path in sources if reported.search(path.read_text())] == []
+    assert [str(path) for path in sources if command.search(path.read_text())] == []

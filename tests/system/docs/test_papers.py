@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.system.docs.runner import ROOT
+from tests.support.paths import ROOT
 from waypost._consensus import core as consensus
 
 CORES = [
@@ -16,7 +16,7 @@ CORES = [
 
 
 @pytest.mark.parametrize("page", ["raft", "paxos"])
-def test_every_function_and_file_that_the_page_names_exists(page: str) -> None:
+def test_named_functions_and_files_exist(page: str) -> None:
     text = (ROOT / "design" / f"{page}.md").read_text()
     classes = {name: each for core in CORES for name, each in vars(core).items()}
     functions = re.findall(r"`([A-Z]\w+)\.(\w+)`", text)

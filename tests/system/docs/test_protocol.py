@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import subprocess
 import sys
 import textwrap
 from typing import Any, get_args
@@ -14,6 +13,7 @@ from msgspec import inspect
 
 from tests.support.native_harness import native_harness
 from tests.support.paths import ROOT
+from tests.support.processes import Process
 from tests.system.api.test_native_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
@@ -31,8 +31,8 @@ STRUCTS = {
     for name, each in vars(module).items()
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }
-INNER = {
-    # of the node itself, and never in a frame of a client
+INTERNAL = {
+    # Only nodes write these, so they never appear in a client's frame.
     *(commands.ReapCheck, commands.ReportSilence, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),
@@ -49,24 +49,24 @@ KINDS = {
 
 
 def section(title: str) -> str:
-    """What stands between a heading and the next."""
-    found = re.search(rf"^#+ {title}\n(.*?)(?=^#+ |\Z)", PAGE, re.MULTILINE | re.DOTALL)
-    assert found, f"the page has no section {title!r}"
-    return found[1]
+    """Return the text between a heading and the next one."""
+    match = re.search(rf"^#+ {title}\n(.*?)(?=^#+ |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    assert match, f"the page has no section {title!r}"
+    return match[1]
 
 
 def rows(text: str) -> list[list[str]]:
-    """The cells of the tables in a text, without their heads."""
-    found: list[list[str]] = []
+    """Return the cells of all tables in a text, without the header rows."""
+    cells: list[list[str]] = []
     for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
-        found += [
+        cells += [
             [cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]
         ]
-    return found
+    return cells
 
 
-def shown(kind: inspect.Type) -> str:
-    """A type as the page writes it."""
+def type_name(kind: inspect.Type) -> str:
+    """Format a type as the page does."""
     match kind:
         case inspect.StrType() | inspect.LiteralType():
             return "str"
@@ -81,13 +81,13 @@ def shown(kind: inspect.Type) -> str:
         case inspect.NoneType():
             return "nil"
         case inspect.ListType() | inspect.VarTupleType():
-            return f"[{shown(kind.item_type)}]"
+            return f"[{type_name(kind.item_type)}]"
         case inspect.DictType():
-            return f"{{{shown(kind.key_type)}: {shown(kind.value_type)}}}"
+            return f"{{{type_name(kind.key_type)}: {type_name(kind.value_type)}}}"
         case inspect.StructType():
             return kind.cls.__name__
         case inspect.UnionType():
-            return " or ".join(dict.fromkeys(map(shown, kind.types)))
+            return " or ".join(dict.fromkeys(map(type_name, kind.types)))
         case _:
             raise AssertionError(kind)
 
@@ -101,13 +101,15 @@ def default_of(field: inspect.Field) -> str:
     return "nil" if text == "null" else text
 
 
-@pytest.mark.parametrize("name", sorted(set(STRUCTS) - {each.__name__ for each in INNER}))
-def test_every_structure_is_told_field_by_field(name: str) -> None:
+@pytest.mark.parametrize("name", sorted(set(STRUCTS) - {each.__name__ for each in INTERNAL}))
+def test_every_struct_field_is_documented(name: str) -> None:
     documented = rows(section(name))
     info = inspect.type_info(STRUCTS[name])
     assert isinstance(info, inspect.StructType)
 
-    expected = [[field.encode_name, shown(field.type), default_of(field)] for field in info.fields]
+    expected = [
+        [field.encode_name, type_name(field.type), default_of(field)] for field in info.fields
+    ]
     if info.array_like:
         if info.tag is not None:
             expected.insert(0, ["", str(info.tag), ""])
@@ -117,7 +119,7 @@ def test_every_structure_is_told_field_by_field(name: str) -> None:
         assert [cells[:3] for cells in documented] == expected
 
 
-def test_every_kind_is_told_with_its_number_and_its_answer() -> None:
+def test_every_kind_is_documented_with_its_responses() -> None:
     documented = {cells[1]: (int(cells[0]), cells[3]) for cells in rows(section("Kinds"))}
 
     assert {name: number for name, (number, _) in documented.items()} == KINDS
@@ -129,19 +131,19 @@ def test_every_kind_is_told_with_its_number_and_its_answer() -> None:
         assert documented[names[request]][1] == ""
 
 
-def test_every_body_that_a_kind_names_has_a_section() -> None:
+def test_every_linked_body_has_a_section() -> None:
     for cells in rows(section("Kinds")):
         for anchor in re.findall(r"\(#([a-z]+)\)", cells[2]):
             assert re.search(rf"^#+ {anchor}$", PAGE, re.MULTILINE | re.IGNORECASE), anchor
 
 
-def test_every_error_that_travels_is_told_and_whether_to_ask_again() -> None:
+def test_every_error_is_documented_with_its_retryability() -> None:
     documented = {cells[0]: cells[1] == "yes" for cells in rows(section("Codes"))}
 
     assert documented == {code: error.retryable for code, error in errors.ERRORS_BY_CODE.items()}
 
 
-def test_every_limit_is_what_the_code_has() -> None:
+def test_documented_limits_match_the_code() -> None:
     documented = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
     known: dict[str, Any] = {}
     for module in (
@@ -158,16 +160,16 @@ def test_every_limit_is_what_the_code_has() -> None:
 
     assert documented == {name: known[name] for name in documented}
     named = set(re.findall(r"`([A-Z_]{4,})`", PAGE))
-    assert named <= set(documented), "every limit that the page names is in its table"
-    ours = {
+    assert named <= set(documented), "The page names a limit that its table lacks."
+    defined = {
         name
         for name in {*vars(_limits), *vars(wire), *vars(model), *vars(health_checks)}
         if name.endswith(("_MAX", "_MIN"))
     }
-    assert ours <= set(documented), "every limit of the code is in the table"
+    assert defined <= set(documented), "The table lacks a limit of the code."
 
 
-def test_a_frame_is_laid_out_as_the_page_says() -> None:
+def test_frame_layout_matches_the_page() -> None:
     frame = encode_frame(0x11, 0x22334455, b"body")
 
     at = 0
@@ -184,7 +186,7 @@ def test_a_frame_is_laid_out_as_the_page_says() -> None:
 
 
 async def example() -> str:
-    """Have the conversation of the page, and write it down as the page does."""
+    """Send the page's example requests, and format all frames as the page does."""
     session = "5f0c8e21b7d94a63"
     written: list[str] = []
     async with native_harness() as world:
@@ -225,11 +227,11 @@ async def example() -> str:
     return "\n".join(written) + "\n"
 
 
-async def test_the_conversation_is_what_a_node_says_to_the_byte() -> None:
-    found = re.search(r"<!-- conversation -->\n```text\n(.*?)```", PAGE, re.DOTALL)
-    assert found
+async def test_example_matches_the_bytes_of_a_real_node() -> None:
+    match = re.search(r"<!-- conversation -->\n```text\n(.*?)```", PAGE, re.DOTALL)
+    assert match
 
-    assert await example() == found[1]
+    assert await example() == match[1]
 
 
 # The client
@@ -240,28 +242,23 @@ def client() -> str:
     return block.content
 
 
-def run_client(program: str, address: str) -> "subprocess.Popen[str]":
-    return subprocess.Popen(
-        [sys.executable, "-W", "error", "-c", program],
-        env={**os.environ, "WAYPOST": address},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
+def start_client(program: str, address: str) -> Process:
+    command = [sys.executable, "-W", "error", "-c", program]
+    return Process(command, env=os.environ | {"WAYPOST": address})
 
 
-def test_the_client_of_the_page_registers_resolves_and_watches(
+def test_example_client_registers_resolves_and_watches(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     program = client()
     assert "waypost." not in program
     assert len(program.splitlines()) < 100
 
-    with run_client(program, waypost_registry.address) as process:
-        printed, _ = process.communicate(timeout=30)
+    with start_client(program, waypost_registry.address) as process:
+        result = process.wait()
 
-    assert process.returncode == 0
-    assert printed.splitlines() == [
+    assert result.code == 0, result
+    assert result.out.splitlines() == [
         "registered, incarnation 2",
         "resolved [('127.0.0.1', 9001)]",
         "there are ['p-1']",
@@ -269,16 +266,14 @@ def test_the_client_of_the_page_registers_resolves_and_watches(
     ]
 
 
-def test_the_client_of_the_page_is_kept_alive_by_answering_pings(
+def test_example_client_stays_alive_by_answering_pings(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     program = client().replace("for seen in", "for seen in () and")
     program += "print('up', flush=True)\nprovider.receive()\n"
 
-    with run_client(program, waypost_registry.address) as process:
-        assert process.stdout is not None
-        while process.stdout.readline() != "up\n":
-            assert process.poll() is None
+    with start_client(program, waypost_registry.address) as process:
+        process.wait_for_stdout("up\n")
         waypost_registry.clock.advance(60)
         assert [each.id for each in waypost_registry.instances("plain")] == ["p-1"]
 

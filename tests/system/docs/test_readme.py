@@ -4,14 +4,14 @@ import re
 
 import pytest
 
-from tests.system.docs.runner import ROOT
+from tests.support.paths import ROOT
 
 README = (ROOT / "README.md").read_text()
 PROSE = " ".join(re.sub(r"\]\(\S+?\)|[\[`]", "", README).split())
 """The README on one line, without link targets and backticks."""
 
 
-def test_every_listed_claim_is_in_the_readme_and_its_tests_exist() -> None:
+def test_every_claim_is_in_the_readme_and_has_tests() -> None:
     table = (ROOT / "design/readme-claims.md").read_text()
     claims = re.findall(r'^\| "(.+)" \| `.+` \|$', table, re.MULTILINE)
 
@@ -24,7 +24,7 @@ def test_every_listed_claim_is_in_the_readme_and_its_tests_exist() -> None:
     assert set(re.findall(r"`make ([\w-]+)`", table)) <= set(targets)
 
 
-def test_production_commands_are_those_of_the_tested_guides() -> None:
+def test_production_commands_match_the_tested_guides() -> None:
     def commands(text: str) -> set[str]:
         lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)
         return {re.sub(r"--data-dir \S+", "--data-dir DIR", line).strip() for line in lines}
@@ -36,7 +36,7 @@ def test_production_commands_are_those_of_the_tested_guides() -> None:
     assert commands(production) - commands(guides) == set()
 
 
-def test_figures_are_those_of_the_benchmark_results() -> None:
+def test_figures_match_the_benchmark_results() -> None:
     results = (ROOT / "benchmarks/RESULTS.md").read_text()
     rows = re.findall(r"^\| \w+ over HTTPS \| 3 \| ([\d,]+)/s \|(.*)", results, re.MULTILINE)
     rates = [f"{round(int(rate.replace(',', '')), -2):,}" for rate, _ in rows]

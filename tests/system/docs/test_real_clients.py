@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from tests.system.docs.runner import ROOT
+from tests.support.paths import ROOT
 
 PAGE = ROOT / "design/tested-clients.md"
 APIS = ROOT / "docs/reference/apis"
 
 
-def test_every_test_that_the_page_names_is_there() -> None:
+def test_named_tests_exist() -> None:
     named = re.findall(r"`(tests/\S+?\.py)(?:::(\w+))?`", PAGE.read_text())
 
     assert len(named) > 10
@@ -39,7 +39,7 @@ def test_api_has_one_compatibility_table(api: str) -> None:
 
 
 @pytest.mark.parametrize("api", ["eureka", "mcp-a2a", "xds"])
-def test_page_names_the_client_versions_that_the_tests_install(api: str) -> None:
+def test_page_names_the_installed_client_versions(api: str) -> None:
     tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api.replace('-', '_')}/*.py"))
     pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
     page = (APIS / f"{api}.md").read_text()

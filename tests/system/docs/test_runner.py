@@ -13,7 +13,7 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> str:
     return "page.md"
 
 
-def test_blocks_run_in_order_in_one_directory_with_a_registry(
+def test_blocks_share_a_directory_and_a_registry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = page(
@@ -23,7 +23,7 @@ def test_blocks_run_in_order_in_one_directory_with_a_registry(
 ```console
 $ waypost register db --host 127.1.0.5 --port 5432 --ttl 0
 $ curl -sf "http://$WAYPOST_HTTP/api/v1/services/db" > found
-this is what it prints
+sample output
 ```
 ```python
 assert "127.1.0.5" in open("found").read()
@@ -50,7 +50,7 @@ def test_it(waypost_registry):
         ("```python\nimport warnings; warnings.warn('old')\n```\n", "UserWarning: old"),
     ],
 )
-def test_a_block_that_does_not_work_fails_with_page_and_line(
+def test_failing_block_is_reported_with_page_and_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: str, reported: str
 ) -> None:
     name = page(tmp_path, monkeypatch, f"# A page\n\n{block}")

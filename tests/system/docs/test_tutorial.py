@@ -1,7 +1,7 @@
 """Follow the tutorials and the canary guide on a copy of examples/shop."""
 
-import contextlib
 import json
+import math
 import os
 import re
 import shutil
@@ -9,50 +9,51 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
 import pytest
 
-from tests.system.docs.runner import ROOT
+from tests.support.namespaces import private_loopback
+from tests.support.paths import ROOT
+from tests.support.processes import Process, run_process
 
 pytestmark = [
     pytest.mark.prove,
     pytest.mark.timeout(600),  # Each page promises at most ten minutes.
-    pytest.mark.xdist_group("shop"),  # The shop has fixed ports.
 ]
 
 ROLLED_BACK = 5
 """The exit code of a rollout that was rolled back."""
 
 
-class Terminal:
+@pytest.fixture(autouse=True)
+def _private_ports() -> Iterator[None]:
+    with private_loopback():  # The shop has fixed ports.
+        yield
+
+
+class Shell(Process):
     """A shell that keeps its variables, directory and background jobs between commands."""
 
     def __init__(self, directory: Path) -> None:
-        self._screen = directory / "screen"
-        with self._screen.open("a") as screen:
-            self._shell = subprocess.Popen(
-                ["bash"],
-                cwd=directory,
-                env={**os.environ, "TMPDIR": str(directory)},
-                stdin=subprocess.PIPE,
-                stdout=screen,
-                stderr=screen,
-                text=True,
-                start_new_session=True,
-            )
+        super().__init__(
+            ["bash"],
+            cwd=directory,
+            env=os.environ | {"TMPDIR": str(directory)},
+            stdin=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            own_group=True,
+        )
 
     def run(self, command: str) -> str:
         """Run a command, check its exit code, and return the output that appeared meanwhile.
 
         For a server that starts in the background, wait until it has registered.
         """
-        assert self._shell.stdin
-        start = len(self._screen.read_text())
-        print(f'{command}\necho "[exit $?]"', file=self._shell.stdin, flush=True)
+        start = len(self.out)
+        self.write_line(f'{command}\necho "[exit $?]"')
         output, code = self._wait_for(r"(?s)(.*)\[exit (\d+)\]\n", start).groups()
         assert int(code) == (ROLLED_BACK if "--to 2.0" in command else 0), f"{command}\n{output}"
         if "uvicorn" in command:
@@ -71,17 +72,11 @@ class Terminal:
                 output |= {command: self.run(command) for command in content.splitlines()}
         return output
 
-    def close(self) -> None:
-        """Kill the shell and its background jobs."""
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._shell.pid, signal.SIGKILL)
-        self._shell.communicate()
-
     def _wait_for(self, pattern: str, start: int) -> re.Match[str]:
-        while not (match := re.search(pattern, screen := self._screen.read_text()[start:])):
-            assert self._shell.poll() is None, screen
-            time.sleep(0.1)
-        return match
+        # A rollout takes minutes, so only the test's timeout applies.
+        return self.expect(
+            lambda: re.search(pattern, self.out[start:]), f"it prints {pattern}", timeout_s=math.inf
+        )
 
 
 @pytest.fixture
@@ -93,28 +88,28 @@ def shop(tmp_path: Path) -> Iterator[Path]:
     # Run the target's recipe with this interpreter, because make would install packages.
     assert "/python examples/shop/shop.py up\n" in (ROOT / "Makefile").read_text()
     up = [sys.executable, "examples/shop/shop.py", "up"]
-    with subprocess.Popen(up, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+    with Process(up, cwd=tmp_path) as process:
         try:
             _log_in(process)
             yield copy / ".run"
             groups = [int(path.read_text()) for path in copy.glob(".run/*.pid")]
         finally:
             process.send_signal(signal.SIGINT)
-            process.communicate()
+            result = process.wait()
 
-    assert process.returncode == 0
+    assert result.code == 0, result
     assert not (copy / ".run").exists()
     sessions = subprocess.check_output(["ps", "-e", "-o", "sid=,stat="], text=True).splitlines()
     assert [s for s in sessions if int(s.split()[0]) in groups and "Z" not in s] == []
 
 
 @pytest.fixture
-def terminal(shop: Path, tmp_path: Path) -> Iterator[Terminal]:
-    with contextlib.closing(Terminal(tmp_path)) as second_terminal:
+def terminal(shop: Path, tmp_path: Path) -> Iterator[Shell]:
+    with Shell(tmp_path) as second_terminal:
         yield second_terminal
 
 
-def test_tutorial_loses_no_order(shop: Path, terminal: Terminal) -> None:
+def test_tutorial_loses_no_order(shop: Path, terminal: Shell) -> None:
     _, steps = (ROOT / "docs/tutorials/shop.md").read_text().split("```sh\nmake shop\n```")
 
     output = terminal.follow(steps)
@@ -126,7 +121,7 @@ def test_tutorial_loses_no_order(shop: Path, terminal: Terminal) -> None:
     assert "Receipt for order" in (shop / "receipts-1.log").read_text()
 
 
-def test_added_service_is_called_by_name_through_a_canary(terminal: Terminal) -> None:
+def test_added_service_is_called_through_a_canary(terminal: Shell) -> None:
     steps, clean_up = (ROOT / "docs/tutorials/add-a-service.md").read_text().split("## Clean up")
     canary, _ = (ROOT / "docs/how-to/rollouts.md").read_text().split("## Control a rollout")
 
@@ -156,20 +151,16 @@ def test_shop_names_a_port_that_is_in_use(tmp_path: Path) -> None:
     up = [sys.executable, "shop/shop.py", "up"]
 
     with socket.create_server(("127.0.0.1", 19302)):
-        done = subprocess.run(up, cwd=tmp_path, capture_output=True, text=True, check=False)
+        result = run_process(up, cwd=tmp_path)
 
-    assert done.returncode == 1
-    assert "127.0.0.1:19302 because it is in use" in done.stderr
+    assert result.code == 1
+    assert "127.0.0.1:19302 because it is in use" in result.err
 
 
-def _log_in(shop: subprocess.Popen[str]) -> None:
+def _log_in(shop: Process) -> None:
     """Wait for the shop to open, and check that its console needs the printed token."""
-    assert shop.stdout
-    printed = ""
-    while "Ctrl-C" not in printed:
-        line = shop.stdout.readline()
-        assert line, printed
-        printed += line
+    shop.expect(lambda: "Ctrl-C" in shop.out, "the shop is open", timeout_s=math.inf)
+    printed = shop.out
     [console], [token] = re.findall(r"http://\S+", printed), re.findall(r"wpt_\w+", printed)
     assert httpx.get(f"{console}api/v1/services").status_code == 401
     headers = {"X-Waypost-Console": "1"}

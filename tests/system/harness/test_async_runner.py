@@ -2,11 +2,11 @@
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 from tests.support.paths import ROOT
+from tests.support.processes import run_process
 
 TESTS = """
 import asyncio
@@ -61,13 +61,10 @@ def test_each_kind_of_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "test_sample.py").write_text(TESTS)
     plugins = ["-p", "pytest_timeout", "-p", "tests.support.async_runner"]
 
-    result = subprocess.run(
+    result = run_process(
         [sys.executable, "-m", "pytest", *plugins, "-rA", "-vv", "--tb=no", str(tmp_path)],
         cwd=ROOT,
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
     )
 
     for outcome, name, reason in [
@@ -81,4 +78,4 @@ def test_each_kind_of_failure_is_reported(tmp_path: Path) -> None:
         ("ERROR", "test_unretrieved_exception", "Task exception was never retrieved"),
     ]:
         pattern = rf"^{outcome} \S*::{name}\b.*{reason}"
-        assert re.search(pattern, result.stdout, re.MULTILINE), result.stdout
+        assert re.search(pattern, result.out, re.MULTILINE), result.out

@@ -14,6 +14,7 @@ import pytest
 from tests.support.network_guard.plugin import allow_downloads
 from tests.support.network_guard.sitecustomize import LOG_VARIABLE
 from tests.support.paths import ROOT
+from tests.support.processes import run_process
 
 PROGRAM = """
 import asyncio, socket, uvloop
@@ -95,7 +96,7 @@ def test_caught_error_still_fails_the_test(tmp_path: Path) -> None:
         "def test_next(): pass\n"
     )
     with allow_downloads():  # Only the plugin may install the guard in the subprocess.
-        result = subprocess.run(
+        result = run_process(
             [
                 sys.executable,
                 "-m",
@@ -106,9 +107,6 @@ def test_caught_error_still_fails_the_test(tmp_path: Path) -> None:
             ],
             cwd=ROOT,
             env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
-            capture_output=True,
-            text=True,
-            check=False,
         )
-    assert "traffic to 192.0.2.1 port 80" in result.stdout
-    assert "2 passed, 1 error" in result.stdout
+    assert "traffic to 192.0.2.1 port 80" in result.out
+    assert "2 passed, 1 error" in result.out

@@ -1,48 +1,45 @@
 """The pytest plugin provides its fixtures on request, and has no effect otherwise."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
+
+from tests.support.processes import run_process
 
 
 def run_pytest(directory: Path, test: str, *arguments: str) -> str:
     (directory / "test_it.py").write_text(test)
-    done = subprocess.run(
+    result = run_process(
         [
             *(sys.executable, "-W", "error", "-m", "pytest", "-q", "-p", "no:cacheprovider"),
             *("-p", "no:schemathesis", *arguments),
         ],
         cwd=directory,
         env={**os.environ, "PYTEST_ADDOPTS": ""},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.code == 0, result
+    return result.out
 
 
-def test_a_run_that_does_not_use_it_imports_nothing_of_the_registry(tmp_path: Path) -> None:
-    printed = run_pytest(
+def test_unused_plugin_imports_no_registry_code(tmp_path: Path) -> None:
+    output = run_pytest(
         tmp_path,
         """
 import sys
 
 def test_it():
-    ours = {name for name in sys.modules if name.split(".")[0] == "waypost"}
-    assert ours == {"waypost", "waypost.testing", "waypost.testing.plugin"}
+    loaded = {name for name in sys.modules if name.split(".")[0] == "waypost"}
+    assert loaded == {"waypost", "waypost.testing", "waypost.testing.plugin"}
     assert not {"uvloop", "msgspec", "httptools"} & set(sys.modules)
 """,
     )
 
-    assert "1 passed" in printed
-    assert "warning" not in printed
+    assert "1 passed" in output
+    assert "warning" not in output
 
 
-def test_each_test_has_a_registry_of_its_own_that_the_environment_names(tmp_path: Path) -> None:
-    printed = run_pytest(
+def test_each_test_gets_a_new_registry_in_its_environment(tmp_path: Path) -> None:
+    output = run_pytest(
         tmp_path,
         """
 import os
@@ -71,11 +68,11 @@ def test_afterwards():
         "error",
     )
 
-    assert "3 passed" in printed
+    assert "3 passed" in output
 
 
-def test_async_fixture_controls_the_registry_that_the_environment_names(tmp_path: Path) -> None:
-    printed = run_pytest(
+def test_async_fixture_controls_the_same_registry(tmp_path: Path) -> None:
+    output = run_pytest(
         tmp_path,
         """
 import pytest
@@ -94,11 +91,11 @@ async def test_it(anyio_backend, waypost_async_registry, waypost_registry):
 """,
     )
 
-    assert "1 passed" in printed
+    assert "1 passed" in output
 
 
-def test_the_fixture_says_what_it_is(tmp_path: Path) -> None:
-    printed = run_pytest(tmp_path, "def test_it(): pass", "--fixtures")
+def test_fixture_listing_has_a_description(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "def test_it(): pass", "--fixtures")
 
-    assert "waypost_registry" in printed
-    assert "Run an in-memory registry with a manual clock" in printed
+    assert "waypost_registry" in output
+    assert "Run an in-memory registry with a manual clock" in output

@@ -10,6 +10,8 @@ import http.client
 import json
 import os
 import re
+import signal
+import socket
 import ssl
 import sys
 from collections.abc import Iterator
@@ -21,9 +23,12 @@ import httpx
 import psutil
 import pytest
 
-from tests.support.ports import free_ports
-from tests.system.docs.runner import ROOT, blocks_of
-from tests.system.platforms.machine import FREE_PORTS, PATIENCE_S, Machine, accepts, until
+from tests.support.paths import ROOT
+from tests.support.ports import free_port
+from tests.support.processes import FREE_PORTS
+from tests.support.waiting import TIMEOUT_S, poll_until
+from tests.system.docs.runner import blocks_of
+from tests.system.platforms.machine import Machine
 from waypost._cli import exits
 from waypost._cli.main import COMMANDS
 from waypost._protocol.host_port import split_host_port
@@ -34,6 +39,7 @@ SYSTEM = "imitated-macos" if sys.platform == "linux" else sys.platform
 IS_WINE = sys.platform == "win32" and "WINEPREFIX" in os.environ
 """Wine does not report which process owns a socket."""
 PERMANENT = ("--host", "127.0.0.1", "--port", "9", "--ttl", "0")
+pytestmark = pytest.mark.timeout(300)
 only_on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
 
 
@@ -51,8 +57,13 @@ def machine(system: str, tmp_path: Path) -> Iterator[Machine]:
         yield machine
 
 
+def accepts(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def get(url: str, verify: ssl.SSLContext | bool = False) -> httpx.Response:
-    return httpx.get(url, verify=verify, timeout=PATIENCE_S)
+    return httpx.get(url, verify=verify, timeout=TIMEOUT_S)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="imitates macOS on Linux")
@@ -64,7 +75,19 @@ def test_imitation_of_macos_is_active(machine: Machine) -> None:
     assert (program.finish(), program.err) == ("darwin False\n", "")
 
 
-@pytest.mark.xdist_group("pages")  # The README uses the default ports.
+@pytest.fixture
+def default_ports() -> Iterator[None]:
+    """Keep the README's ports apart from other tests. Only root on Linux runs those in parallel."""
+    if sys.platform == "linux" and os.geteuid() == 0:
+        from tests.support.namespaces import private_loopback
+
+        with private_loopback():
+            yield
+    else:
+        yield
+
+
+@pytest.mark.usefixtures("default_ports")
 @pytest.mark.parametrize("system", sorted({SYSTEM, sys.platform}))
 def test_readme_example_works_unchanged(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
@@ -73,9 +96,10 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
     provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
 
-    address = machine.waypost(*serve.split()).event("ready")["http"]
+    address = machine.waypost(*serve.split()).wait_for_event("ready")["http"]
     server = machine.python("-m", *uvicorn.split())
-    until(lambda: get(f"http://{address}/api/v1/services/orders").is_success, lambda: server.err)
+    url = f"http://{address}/api/v1/services/orders"
+    server.expect(lambda: get(url).is_success, "the server is registered")
 
     assert machine.python("-W", "error", "-c", consumer).finish() == "{'name': 'tea'}\n"
 
@@ -116,19 +140,21 @@ def test_hooked_server_is_one_instance_and_is_drained(
     machine.serve()
     (machine.directory / "orders.py").write_text(f"{HOOKED}app = waypost.{hook}")
     watch = machine.waypost("watch", "orders")
-    watch.event("snapshot")
+    watch.wait_for_event("snapshot")
     server = machine.python("-m", *command.split(), "orders:app")
-    machine.callback(kill_children, server.process.pid)
-    until(lambda: len([*machine.directory.glob("joined-*")]) == workers, lambda: server.err)
-    watch.event("up")
+    machine.callback(kill_children, server.pid)
+    server.expect(
+        lambda: len([*machine.directory.glob("joined-*")]) == workers, "all workers have joined"
+    )
+    watch.wait_for_event("up")
     assert len(machine.json("resolve", "orders")["instances"]) == 1
 
     if sys.platform == "win32":
         (machine.directory / "stop").touch()
     else:
-        server.process.terminate()
+        server.send_signal(signal.SIGTERM)
 
-    until(lambda: '"draining"' in watch.out, lambda: watch.out + server.err)
+    poll_until(lambda: '"draining"' in watch.out, lambda: f"it drains: {watch} {server}")
 
 
 def kill_children(pid: int) -> None:
@@ -149,7 +175,7 @@ def test_demo_passes(machine: Machine) -> None:
 
 def test_registry_serves_its_apis_and_stops_on_ctrl_c(machine: Machine) -> None:
     node = machine.serve()
-    ready = node.event("ready")
+    ready = node.wait_for_event("ready")
     machine.waypost("register", "orders", *PERMANENT).finish()
     host, port = split_host_port(ready["dns"])
     question = dns.message.make_query("orders.service.waypost", "A")
@@ -158,18 +184,18 @@ def test_registry_serves_its_apis_and_stops_on_ctrl_c(machine: Machine) -> None:
         assert "127.0.0.1" in get(f"http://{ready['http']}/{path}").text
     assert "process_cpu_seconds_total" in get(f"http://{ready['http']}/metrics").text
     for send in (dns.query.udp, dns.query.tcp):
-        assert str(send(question, host, PATIENCE_S, port).answer[0][0]) == "127.0.0.1"
+        assert str(send(question, host, TIMEOUT_S, port).answer[0][0]) == "127.0.0.1"
     node.press_ctrl_c()
     node.finish()
 
 
 def test_registry_serves_more_connections_than_select_accepts(machine: Machine) -> None:
     raise_files_max()
-    address = split_host_port(machine.serve().event("ready")["http"])
+    address = split_host_port(machine.serve().wait_for_event("ready")["http"])
     with contextlib.ExitStack() as stack:
         clients = []
         for _ in range(600):
-            client = http.client.HTTPConnection(*address, timeout=PATIENCE_S)
+            client = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
             clients.append(stack.enter_context(contextlib.closing(client)))
             for each in (clients[0], client):
                 each.request("GET", "/healthz")
@@ -182,8 +208,8 @@ def test_data_directory_is_locked_and_survives_a_crash(machine: Machine) -> None
     machine.waypost("snapshot", "save", "backup", "--server", machine.env["WAYPOST"]).finish()
     second = machine.waypost("serve", *FREE_PORTS, "--data-dir", "data")
     second.finish(exits.USAGE)
-    assert f"in use by process {node.event('ready')['pid']}" in second.err
-    assert " INFO waypost.consensus" in node.err
+    assert f"in use by process {node.wait_for_event('ready')['pid']}" in second.err
+    node.wait_for_stderr(" INFO waypost.consensus")
 
     node.kill()
     machine.waypost("snapshot", "restore", "backup", "--data-dir", "restored").finish()
@@ -206,7 +232,7 @@ def test_secured_registry_serves_tls(machine: Machine) -> None:
 
     assert "#" in line  # With a fingerprint, clients use TLS.
     machine.waypost("register", "bills", *PERMANENT).finish()
-    assert get(f"https://{node.event('ready')['https']}/healthz", tls).is_success
+    assert get(f"https://{node.wait_for_event('ready')['https']}/healthz", tls).is_success
 
 
 def test_fixture_and_embedded_registry_work(machine: Machine) -> None:
@@ -230,10 +256,10 @@ def test_embedded():
 
 
 def test_client_commands_work(machine: Machine) -> None:
-    ready = machine.serve().event("ready")
+    ready = machine.serve().wait_for_event("ready")
     machine.env["WAYPOST"] = ready["native"].replace("127.0.0.1", "localhost")
     watch = machine.waypost("watch", "orders")
-    watch.event("snapshot")
+    watch.wait_for_event("snapshot")
     commands = [
         ["register", "orders", *PERMANENT, "--id", "a", "--version", "1", "--meta", "city=杭州"],
         *([name, "orders"] for name in ("resolve", "checks", "history", "split")),
@@ -250,20 +276,20 @@ for sys.argv[1:] in {commands!a}:
 
     machine.python("-c", code).finish()
 
-    assert watch.event("up")["instance"]["meta"] == {"city": "杭州"}
+    assert watch.wait_for_event("up")["instance"]["meta"] == {"city": "杭州"}
     watch.press_ctrl_c()
     watch.finish(exits.INTERRUPTED)
-    console = machine.waypost("ui").event("ready")["url"]
+    console = machine.waypost("ui").wait_for_event("ready")["url"]
     assert "<title>" in get(console).text
 
 
-def test_doctor_checks_the_disk_and_names_the_process_on_a_port(machine: Machine) -> None:
-    ready = machine.serve("--data-dir", "data").event("ready")
+def test_doctor_checks_the_disk_and_names_port_holders(machine: Machine) -> None:
+    ready = machine.serve("--data-dir", "data").wait_for_event("ready")
     port = ready["native"].rpartition(":")[2]
 
-    doctor = machine.waypost("doctor", "--data-dir", "data", "--port", port)
+    doctor = machine.waypost("doctor", "--data-dir", "data", *FREE_PORTS, "--port", port)
 
-    doctor.process.wait(PATIENCE_S)  # The exit code depends on the machine.
+    doctor.wait()  # The exit code depends on the machine.
     findings = {each["check"]: each["what"] for each in json.loads(doctor.out)["findings"]}
     assert findings["fsync"].startswith("p50")
     assert f"in use by process {ready['pid']}" in findings["data"]
@@ -271,8 +297,8 @@ def test_doctor_checks_the_disk_and_names_the_process_on_a_port(machine: Machine
 
 
 def test_errors_name_the_cause(machine: Machine) -> None:
-    taken = machine.serve().event("ready")["native"].rpartition(":")[2]
-    (closed,) = free_ports(1)
+    taken = machine.serve().wait_for_event("ready")["native"].rpartition(":")[2]
+    closed = free_port()
 
     second = machine.waypost("serve", *FREE_PORTS, "--port", taken)
     client = machine.waypost("status", "--server", f"127.0.0.1:{closed}")
@@ -286,21 +312,21 @@ def test_errors_name_the_cause(machine: Machine) -> None:
 @pytest.mark.parametrize("ending", ["ctrl-c", "kill"])
 def test_registered_program_ends_with_its_wrapper(machine: Machine, ending: str) -> None:
     machine.serve()
-    (port,) = free_ports(1)
+    port = free_port()
     # Unlike http.server, this server does not look up the machine's name, which is slow on macOS.
     server = f"import socket\ns = socket.create_server(('127.0.0.1', {port}))\nwhile 1: s.accept()"
     options = ("--port", str(port), "--json", "--linger", "0")
     wrapper = machine.waypost("register", "web", *options, "--", sys.executable, "-c", server)
-    wrapper.event("registered")
+    wrapper.wait_for_event("registered")
 
     if ending == "kill":
         wrapper.kill()
     else:
         wrapper.press_ctrl_c()
-        wrapper.event("drained")
-        wrapper.event("deregistered")
+        wrapper.wait_for_event("drained")
+        wrapper.wait_for_event("deregistered")
 
-    until(lambda: not accepts(port))
+    poll_until(lambda: not accepts(port), "the program has exited")
 
 
 def test_wrapper_exits_with_the_code_of_its_program(machine: Machine) -> None:

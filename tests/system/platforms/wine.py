@@ -2,7 +2,7 @@
 
 The first run builds the environment in ``.cache/wine``. It needs micromamba, and the Debian
 packages wine, wine64 and binutils-mingw-w64-x86-64. Set ``WINE_PYTHON`` to choose another Python
-version. Wine uses Linux's TCP stack and file system, so a run says nothing about those of Windows.
+version. Wine uses Linux's TCP stack and file system, so a run does not test those of Windows.
 """
 
 import os

@@ -27,7 +27,7 @@ from tests.support.nacos_peer import payload
 from tests.support.secured import allow, bearer, connected
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
-from tests.unit.server.api.mounted import Mounted
+from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._protocol import wire
@@ -38,6 +38,7 @@ from waypost._server.api.xds import server as xds
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import HttpListener
 
 STALL_S_MAX = 0.05
@@ -50,8 +51,10 @@ Attack = Callable[[], Awaitable[bool]]
 
 
 @pytest.fixture
-def server_options() -> dict[str, Any]:
-    return {"dns_port": 0, "xds_port": 0}
+async def server(tmp_path: Path) -> AsyncIterator[Mounted]:
+    config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
+    async with mounted(config, dns_port=0, xds_port=0) as server:
+        yield server
 
 
 def http_operations(server: Mounted) -> Iterator[str]:

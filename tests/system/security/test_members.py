@@ -7,13 +7,14 @@ import secrets
 import shutil
 import threading
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from tests.support.secured import administer, allow, connected, connection_string_for
-from tests.system.contract.clusters import eventually, until
+from tests.support.waiting import wait_until
 from tests.unit.server.cluster.nodes import World, scenario
 from tests.unit.server.cluster.test_peer_credentials import secret, send_first_frame
 from waypost._client.admin import read_status, request_access, request_cluster
@@ -43,12 +44,12 @@ from waypost._server.transport.peer_frames import (
     PEER_WELCOME,
     PeerHello,
 )
-from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
+from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable, WaypostError
 from waypost.model import Instance
 
 
 async def invite(world: World, name: str = "") -> dict[str, object]:
-    """How a node is started with a new invite."""
+    """Create an invite, and return the options of a node that joins with it."""
     invite = generate_invite()
     await administer(world.up["a"], "invite", name, sha256=sha256_of(invite))
     connection_string = parse_connection_string(connection_string_for(world.up["a"], invite))
@@ -63,11 +64,11 @@ def hello(world: World) -> bytes:
     )
 
 
-async def is_welcome(world: World, keys: NodeKeys | None = None) -> bool:
-    """Whether a new node with these keys, or with none, is taken as a peer."""
+async def is_accepted(world: World, keys: NodeKeys | None = None) -> bool:
+    """Return True if a new node with these keys, or with none, is accepted as a peer."""
     tls = None if keys is None else keys.dials["ssl"]
     if tls is not None:
-        tls.verify_mode = 0  # he believes anybody
+        tls.verify_mode = 0  # An attacker does not verify the server.
     with contextlib.suppress(OSError, AssertionError):
         return (await send_first_frame(world.line["a"], PEER_HELLO, hello(world), tls))[
             0
@@ -75,10 +76,10 @@ async def is_welcome(world: World, keys: NodeKeys | None = None) -> bool:
     return False
 
 
-async def all_connected(world: World) -> None:
-    """Wait until every node reaches every other one, by its present secret."""
+async def wait_for_links(world: World) -> None:
+    """Wait until every node has a link to every other one with the current secret."""
 
-    def is_so() -> bool:
+    def is_connected() -> bool:
         for each in world.up.values():
             peers, fingerprint = each.node.peers.peers, world.up["a"].node.fingerprint
             links = [link for link in peers._links.values() if link.is_up]
@@ -89,35 +90,42 @@ async def all_connected(world: World) -> None:
                 return False
         return True
 
-    await until(is_so)
+    await wait_until(is_connected, "every node is connected to all others")
 
 
 @contextlib.asynccontextmanager
-async def writes_go_on(world: World) -> AsyncIterator[None]:
-    """Write at every node meanwhile.  These writes have no origin, so a lost frame fails one."""
-    is_over = False
+async def writing(world: World) -> AsyncIterator[None]:
+    """Write at every node during the block. Without origins, a lost frame fails a write."""
+    is_stopped = False
 
     async def write(name: str) -> None:
         instance = Instance("load", name, "127.1.0.1", 80)
-        while not is_over:
+        while not is_stopped:
             await world.up[name].registry.register(instance, ttl_ms=0)
 
     with pytest.MonkeyPatch.context() as patch:
-        for limit in ("CONNECT_S", "REPLACE_S"):  # a busy machine stalls for longer than these
+        for limit in ("CONNECT_S", "REPLACE_S"):  # A busy machine stalls for longer than these.
             patch.setattr(f"waypost._server.transport.peers.{limit}", 3.0)
         async with asyncio.TaskGroup() as group:
             for name in world.up:
                 group.create_task(write(name))
             yield
-            await all_connected(world)
-            is_over = True
+            await wait_for_links(world)
+            is_stopped = True
 
 
-PATIENT = {"settings": replace(LAN, election=5_000_000_000)}
-"""So that a busy machine causes no election, which would fail such a write, too."""
+async def try_to_replace(world: World, old: str, new: str) -> bool:
+    with contextlib.suppress(WaypostError, OSError, EOFError):  # The learner has not caught up yet.
+        await world.request("replace", old, new)
+        return True
+    return False
 
 
-async def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
+LONG_ELECTIONS = {"settings": replace(LAN, election=5_000_000_000)}
+"""An election on a busy machine would also fail a write without an origin."""
+
+
+async def test_invite_admits_one_machine_with_one_name(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         for_any, for_d = await invite(world), await invite(world, "d")
@@ -135,51 +143,54 @@ async def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
         assert not secret_path(tmp_path / "c").exists()
 
         await world.up.pop("b").stop()
-        await world.start("b", **for_any)  # its command line stays as it is
+        await world.start("b", **for_any)  # A restart may repeat the spent invite.
         await world.until(
             lambda state: [m.admitted_by for m in state.members] == ["secret", "invite"]
         )
 
 
-async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> None:
+async def test_removed_node_learns_only_of_its_removal(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         await world.register("c", "before")
-        await all_connected(world)
+        await wait_for_links(world)
         removed = world.up["c"].node
 
         await request_cluster(
             connection_string_for(world.up["c"]), wire.ClusterRequest("remove", "c")
         )
 
-        await until(lambda: "was removed from the cluster in epoch 2" in removed.unready_reason)
+        await wait_until(
+            lambda: "was removed from the cluster in epoch 2" in removed.unready_reason,
+            "c reports its removal",
+        )
         await world.register("a", "after")
-        assert not await is_welcome(world, removed.keys)
+        assert not await is_accepted(world, removed.keys)
         assert set(removed.catalog.service("orders")) == {"before"}
 
 
-async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: Path) -> None:
+async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **PATIENT)
-        await all_connected(world)
+        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
+        await wait_for_links(world)
         a, token = world.up["a"], await allow(world.up["a"], "orders")
-        old_connection_string, old_operator, thief = (
+        old_connection_string, old_operator, attacker = (
             connection_string_for(a, token),
             connection_string_for(a),
             NodeKeys("", "x"),
         )
-        thief.use(a.node.keys.present)
-        unspent = await invite(world)
+        attacker.use(a.node.keys.present)
+        unused = await invite(world)
 
-        async with writes_go_on(world):
+        async with writing(world):
             await administer(world.up["b"], "rotate-secret")
             await a.node.barrier()
 
-        assert not await is_welcome(world, thief)
+        assert not await is_accepted(world, attacker)
         with pytest.raises(Unauthenticated):
             await read_status(old_operator)
         with pytest.raises(Rejected, match="unknown or has expired"):
-            await world.start("d", **unspent)
+            await world.start("d", **unused)
         assert (
             "used by orders at 127.0.0.1"
             in (await read_status(old_connection_string))[0].problems[0].message
@@ -190,35 +201,35 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
             await read_status(old_connection_string)
         await read_status(connection_string_for(a, token))
         await world.up.pop("c").stop()
-        await world.start("c", **secret(world))  # with the file of the old secret
+        await world.start("c", **secret(world))  # Its file still has the old secret.
         await world.register("c", "after")
-        thief.use(a.node.keys.present)
-        assert await is_welcome(world, thief), "it was the secret that he lacked"
+        attacker.use(a.node.keys.present)
+        assert await is_accepted(world, attacker), "The new secret must be sufficient."
 
 
-async def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_none(
+async def test_learner_gets_the_new_secret_only_if_named(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         a, file = world.up["a"], str(secret_path(tmp_path / "a"))
         await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
-        named, thief = world.up["b"].node, world.up["c"].node
-        his = ClusterSecret(generate_cluster_secret())
+        named, attacker = world.up["b"].node, world.up["c"].node
+        offered = ClusterSecret(generate_cluster_secret())
         with pytest.raises(Rejected, match="Only a member"):
-            await thief.peers.call("a", STAGE, wire.encode([his.fingerprint, his.text]))
+            await attacker.peers.call("a", STAGE, wire.encode([offered.fingerprint, offered.text]))
 
         assert (await administer(a, "rotate-secret", learners=("b",))).sent_to == ["b"]
 
-        await until(lambda: named.fingerprint == a.node.fingerprint)
+        await wait_until(lambda: named.fingerprint == a.node.fingerprint, "b has the new secret")
         await allow(world.up["b"], "orders")
-        assert a.node.fingerprint not in [each.fingerprint for each in thief.keys.trusted]
+        assert a.node.fingerprint not in [each.fingerprint for each in attacker.keys.trusted]
 
 
-async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_path: Path) -> None:
+async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **PATIENT)
-        await all_connected(world)
+        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
+        await wait_for_links(world)
         async with connected(
             world.up["a"], connection_string_for(world.up["a"]).partition("@")[0]
         ) as operator:
@@ -230,11 +241,11 @@ async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_p
                     frames.append(await operator.frame())
 
         assert [frame[0] for frame in frames].count(wire.ALLOWED) == 1, frames
-        await all_connected(world)
+        await wait_for_links(world)
         assert world.up["a"].node.catalog.trust.fingerprint == world.up["c"].node.fingerprint
 
 
-async def test_rotation_is_confirmed_if_access_changes_while_the_secret_is_stored(
+async def test_rotation_is_confirmed_despite_an_access_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -253,7 +264,7 @@ async def test_rotation_is_confirmed_if_access_changes_while_the_secret_is_store
             assert (await operator.frame())[0] == wire.ALLOWED
 
 
-async def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -> None:
+async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         node, was_open = world.up["a"].node, list[bool]()
@@ -267,10 +278,10 @@ async def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: P
         assert was_open == [False, False]
 
 
-async def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path) -> None:
+async def test_rotation_can_exclude_a_stolen_member(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **PATIENT)
-        await all_connected(world)
+        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
+        await wait_for_links(world)
         await world.up.pop("c").stop()
         a = world.up["a"]
         with pytest.raises(Rejected, match="c cannot receive the secret"):
@@ -278,13 +289,13 @@ async def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path)
 
         await administer(a, "rotate-secret", without=("c",))
 
-        assert not await is_welcome(world, NodeKeys(str(tmp_path / "c"), "c"))
+        assert not await is_accepted(world, NodeKeys(str(tmp_path / "c"), "c"))
         await world.register("b", "after")
 
 
-async def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_path: Path) -> None:
+async def test_member_that_missed_a_rotation_entry_rejoins(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **PATIENT)
+        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
         await world.register("c", "before")
         new, a = ClusterSecret(generate_cluster_secret()), world.up["a"].node
         for each in world.up.values():
@@ -299,21 +310,21 @@ async def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_pa
         assert world.up["c"].node.fingerprint == new.fingerprint
 
 
-async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write(
+async def test_cluster_is_secured_and_reopened_without_failures(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
         await world.start(
-            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **PATIENT
+            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **LONG_ELECTIONS
         )
-        await all_connected(world)
+        await wait_for_links(world)
         a = world.up["a"]
-        async with connected(world.up["c"], "") as nameless:
-            async with writes_go_on(world):
+        async with connected(world.up["c"], "") as anonymous:
+            async with writing(world):
                 state = await request_access(world.line["a"], wire.AccessRequest("secure"))
             assert (state.mode, sorted(state.sent_to)) == ("mixed", ["b", "c"])
-            assert not await is_welcome(world)
-            await nameless.register("orders", "before")
+            assert not await is_accepted(world)
+            await anonymous.register("orders", "before")
             with pytest.raises(Denied):
                 await request_access(
                     world.line["a"], wire.AccessRequest("invite", sha256=b"x" * 32)
@@ -321,28 +332,32 @@ async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed
             with pytest.raises(Denied):
                 await request_cluster(world.line["a"], wire.ClusterRequest("remove", "c"))
             await world.up["c"].node.barrier()
-            assert (await nameless.fault(nameless.request(wire.BACKUP, "default"))).code == "denied"
+            assert (
+                await anonymous.fault(anonymous.request(wire.BACKUP, "default"))
+            ).code == "denied"
             with pytest.raises(Rejected, match="connects to c over native without a token"):
                 await administer(a, "enforce")
-        await until(lambda: not any(each.node.clients.connections for each in world.up.values()))
+        await wait_until(
+            lambda: not any(each.node.clients.connections for each in world.up.values()),
+            "all client connections are closed",
+        )
 
         assert (await administer(a, "enforce")).mode == "enforced"
         with pytest.raises(Unauthenticated):
             await read_status(world.line["a"])
 
         assert (await administer(a, "open")).mode == "mixed"
-        assert not await is_welcome(world)
+        assert not await is_accepted(world)
         assert (await administer(a, "open")).mode == "open"
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("abcd")
         await world.holds_all("d")
-        with pytest.raises(
-            Rejected, match="secret is missing on d"
-        ):  # a secret in use is never sent in clear
+        # A secret that is in use is never sent in plaintext.
+        with pytest.raises(Rejected, match="secret is missing on d"):
             await administer(a, "secure")
 
 
-async def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(
+async def test_cluster_is_secured_without_sending_the_secret(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -352,7 +367,7 @@ async def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(
             await world.up.pop(name).stop()
             await world.start(name, **secret(world))
             await world.holds_all(name)
-            await all_connected(world)
+            await wait_for_links(world)
             if name == "b":
                 with pytest.raises(Rejected, match="secret is missing on c"):
                     await administer(world.up["a"], "secure", sends_secret=False)
@@ -360,11 +375,11 @@ async def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(
         state = await administer(world.up["a"], "secure", sends_secret=False)
 
         assert (state.mode, state.sent_to) == ("mixed", [])
-        await all_connected(world)
+        await wait_for_links(world)
         assert secret_path(tmp_path / "c").read_text() == (tmp_path / "secret").read_text()
 
 
-async def test_a_member_comes_back_although_every_other_machine_was_replaced(
+async def test_member_rejoins_after_all_others_were_replaced(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -375,7 +390,7 @@ async def test_a_member_comes_back_although_every_other_machine_was_replaced(
             file = secret(world)["secret_file"]
             await world.start(new, seeds=(world.line[old],), secret_file=file, follows_only=True)
             await world.holds_all(new)
-            await eventually(lambda old=old, new=new: world.request("replace", old, new))
+            await wait_until(partial(try_to_replace, world, old, new), f"{new} replaces {old}")
             await world.up.pop(old).stop()
 
         await world.start("c", **secret(world))
@@ -386,7 +401,7 @@ async def test_a_member_comes_back_although_every_other_machine_was_replaced(
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-async def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
+async def test_forged_epoch_is_accepted_only_by_an_open_registry(
     tmp_path: Path, is_secured: bool
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -402,10 +417,13 @@ async def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
             if is_secured:
                 assert await unauthenticated.receives_eof()
                 await allow(world.up["a"], "orders")
-            await until(lambda: engine.member_status.epoch.number == (1 if is_secured else 2))
+            await wait_until(
+                lambda: engine.member_status.epoch.number == (1 if is_secured else 2),
+                "the node is in the expected epoch",
+            )
 
 
-async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secret(
+async def test_restore_keeps_tokens_valid_only_with_the_secret(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:
@@ -413,7 +431,7 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
         connection_string = connection_string_for(
             world.up["a"], await allow(world.up["a"], "orders")
         )
-        unspent, text = await invite(world), secret_path(tmp_path / "a").read_text()
+        unused, text = await invite(world), secret_path(tmp_path / "a").read_text()
         _, chunks = await world.up["a"].registry.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
 
@@ -427,7 +445,7 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
         assert await restored(secret=text) == ["orders"]
         await read_status(connection_string)
         with pytest.raises(Rejected, match="unknown or has expired"):
-            await world.start("b", **unspent)
+            await world.start("b", **unused)
         await restored()
         with pytest.raises(Unavailable, match="does not match fingerprint"):
             await read_status(connection_string)
@@ -447,18 +465,21 @@ async def test_keys_are_never_synced_on_the_event_loop(
 
     async with scenario(tmp_path) as world:
         await world.start(
-            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **PATIENT
+            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **LONG_ELECTIONS
         )
-        await all_connected(world)
+        await wait_for_links(world)
         monkeypatch.setattr(os, "fsync", record)
 
         await request_access(world.line["a"], wire.AccessRequest("secure"))
-        await all_connected(world)
+        await wait_for_links(world)
         await administer(world.up["a"], "rotate-secret")
         new = world.up["a"].node.fingerprint
 
         assert NodeKeys(str(tmp_path / "a"), "a").fingerprint == new
-        await until(lambda: all(each.node.fingerprint == new for each in world.up.values()))
+        await wait_until(
+            lambda: all(each.node.fingerprint == new for each in world.up.values()),
+            "every node has the new secret",
+        )
     assert {NodeKeys(str(tmp_path / name), name).fingerprint for name in "bc"} == {new}
     assert threads
     assert threading.current_thread() not in threads

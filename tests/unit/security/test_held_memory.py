@@ -12,7 +12,7 @@ import pytest
 from tests.support.nacos_peer import UNARY, framed, payload
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.secured import allow, bearer, connected
-from tests.system.contract.clusters import until
+from tests.support.waiting import wait_until
 from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import PutKey
@@ -111,7 +111,7 @@ async def test_http_requests_count_for_their_sender(
         await server.request("/healthz")
 
 
-async def test_slow_uploads_of_one_identity_do_not_count_for_another(
+async def test_slow_uploads_do_not_count_for_another_identity(
     node: Server, server: Mounted, send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
@@ -139,7 +139,7 @@ async def test_unfinished_dns_queries_count_for_their_sender(
 async def test_stalled_readers_are_disconnected(
     node: Server, send: Send, monkeypatch: pytest.MonkeyPatch, protocol: str
 ) -> None:
-    token, present = await allow(node, "big"), node.registry.connection_tracker.present
+    token, connections = await allow(node, "big"), node.registry.connection_tracker.present
     async with connected(node, token) as peer:
         for number in range(12):
             await peer.register("big", str(number), tags=("x" * 60_000,))
@@ -153,12 +153,15 @@ async def test_stalled_readers_are_disconnected(
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     for _ in range(3):
         await send(node.addresses[protocol], data, tls)
-    await until(lambda: sum(each._unread is not None for each in present) == 3)
+    await wait_until(
+        lambda: sum(each._unread is not None for each in connections) == 3,
+        "all three connections have unread responses",
+    )
 
     monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
     monkeypatch.setattr(unread, "STALLED_NS", 0)
 
-    await until(lambda: len(present) == 1)
+    await wait_until(lambda: len(connections) == 1, "only one connection remains")
 
 
 def test_shared_response_counts_once() -> None:
@@ -223,7 +226,10 @@ async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.Monkey
             query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
             peer.send(peer.open(UNARY), query, ends=True)
 
-        await until(lambda: len(server.server.registry.connection_tracker.present) == 1)
+        await wait_until(
+            lambda: len(server.server.registry.connection_tracker.present) == 1,
+            "only one connection remains",
+        )
 
 
 async def test_large_xds_response_waits_for_room() -> None:

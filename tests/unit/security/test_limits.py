@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.native_peer import refusal
 from tests.support.secured import allow, bearer, connected
-from tests.system.contract.clusters import until
+from tests.support.waiting import wait_until
 from tests.unit.server.api.mounted import Mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
@@ -22,17 +22,17 @@ from waypost.errors import Overloaded
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
-WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
+INSTANCE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
 
 async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
     service, _, instance = path.partition("/")
     url = f"/api/v1/services/{service}/instances/{instance}"
-    return await server.client.put(url, headers=bearer(token), json=WHERE | body)
+    return await server.client.put(url, headers=bearer(token), json=INSTANCE | body)
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
-async def test_instances_stop_at_the_limit_at_every_api(node: Server, server: Mounted) -> None:
+async def test_instance_limit_applies_to_every_api(node: Server, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as peer:
         await peer.register("pay", "1")
@@ -88,7 +88,7 @@ async def test_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
     assert node.node.catalog.checks.count == 80
 
 
-async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
+async def test_changing_large_instance_does_not_fill_the_history(
     node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "BYTES_MAX", 1 << 20)
@@ -100,9 +100,7 @@ async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])
-async def test_connections_and_watches_count_by_identity_and_not_by_address(
-    node: Server, server: Mounted
-) -> None:
+async def test_connections_and_watches_count_per_identity(node: Server, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as one, connected(node, pay) as two:
         with pytest.raises(Overloaded, match="--limit connections=N"):
@@ -113,13 +111,15 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
 
         await one.receive(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
         assert "watches" in (await two.fault(two.request(wire.WATCH, wire.Watch("orders")))).message
-    await until(lambda: not node.node.clients.connections)
+    await wait_until(
+        lambda: not node.node.clients.connections, "the node has closed the connections"
+    )
     async with connected(node, pay) as again:
         await again.receive(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
-async def test_idle_strangers_count_by_their_address(node: Server, server: Mounted) -> None:
+async def test_idle_anonymous_connections_count_per_address(node: Server, server: Mounted) -> None:
     host, port = node.http_address.split(":")
     idle = [
         await asyncio.open_connection(host, int(port), local_addr=("127.0.0.9", 0))
@@ -159,7 +159,7 @@ async def test_rate_limited_writer_gets_retry_after(node: Server, server: Mounte
     assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
 
 
-def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
+def test_write_rate_is_the_limit_for_every_write_size() -> None:
     for size in (1, 7, 250):
         now_ns, taken = [0], 0
         usage = Usage("pay", Limits(writes=100), lambda now_ns=now_ns: now_ns[0])
@@ -171,14 +171,14 @@ def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
         assert 1_000 <= taken <= 1_100
 
 
-def test_default_rate_admits_a_fast_client_that_waits_for_its_responses() -> None:
+def test_default_rate_admits_a_fast_sequential_client() -> None:
     usage = Usage("pay", Limits(), lambda: 0)
     for _ in range(1_000):  # 100,000 registrations with leases in the same second
         usage.begin_write(200, 20_000)
         usage.end_write(200, 20_000)
 
 
-def test_flood_within_the_rate_leaves_room_in_the_queue_for_other_identities() -> None:
+def test_flood_leaves_room_in_the_queue_for_others() -> None:
     usage, pending = Usage("pay", Limits(), lambda: 0), 0
     with contextlib.suppress(Overloaded):
         while True:
@@ -188,12 +188,12 @@ def test_flood_within_the_rate_leaves_room_in_the_queue_for_other_identities() -
     assert pending <= COMMANDS_WAITING_MAX // 8
 
 
-async def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> None:
-    async def run() -> int:
-        queue = HandshakeQueue()
-        flood = [asyncio.create_task(queue.wait("10.6.6.6")) for _ in range(1_000)]
-        await asyncio.sleep(0)
-        await queue.wait("10.0.0.1")
-        return sum(task.done() for task in flood)
+async def test_handshake_flood_does_not_delay_another_network() -> None:
+    queue = HandshakeQueue()
+    flood = [asyncio.create_task(queue.wait("10.6.6.6")) for _ in range(1_000)]
+    await asyncio.sleep(0)
 
-    assert await run() <= 10
+    await queue.wait("10.0.0.1")
+
+    assert sum(task.done() for task in flood) <= 10
+    await asyncio.gather(*flood)

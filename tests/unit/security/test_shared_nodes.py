@@ -94,7 +94,7 @@ async def test_catalog_writes_affect_only_the_own_service(
     assert await orders.statuses("billing") == ["passing"]
 
 
-async def test_later_service_does_not_change_the_address_of_a_node(server: Mounted) -> None:
+async def test_later_service_does_not_change_the_node_address(server: Mounted) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
     await orders.register(ORDERS)
@@ -121,7 +121,7 @@ async def test_order_of_arrival_is_freed_with_the_node(server: Mounted) -> None:
     assert not server.server.node.catalog.nodes.arrivals
 
 
-async def test_lock_session_depends_only_on_the_check_that_it_named(server: Mounted) -> None:
+async def test_lock_session_depends_only_on_its_own_check(server: Mounted) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
     await billing.register(BILLING, Check=BEAT)
@@ -169,7 +169,7 @@ async def test_node_checks_need_the_operate_grant(server: Mounted) -> None:
 
 
 @pytest.mark.parametrize("address", ["orders.team-a", "order\u017f.team-a"])
-async def test_alias_in_dns_order_needs_a_grant_for_the_namespace(
+async def test_dns_order_alias_needs_a_grant_for_the_namespace(
     server: Mounted, address: str
 ) -> None:
     prefixed = await Tenant.create(server, "prefixed", register=("order*",))

@@ -29,14 +29,12 @@ from waypost.errors import Invalid, Rejected
 SERVICES = "/v1/catalog/services"
 
 
-async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
+async def audit_log(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
     chunks = [chunk async for chunk in read_audit(connection_string_for(node), 600_000, kind)]
     return [json.loads(line) for line in b"".join(chunks).splitlines()]
 
 
-async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
-    node: Server, server: Mounted
-) -> None:
+async def test_request_through_a_local_proxy_is_not_local(node: Server, server: Mounted) -> None:
     await server.request(SERVICES, 403)
     await administer(node, "allow", "local", Grants(resolve=("*",)))
 
@@ -50,7 +48,7 @@ async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
 
 
 @pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
-async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
+async def test_trusted_proxy_supplies_client_address_and_scheme(
     node: Server, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
@@ -60,12 +58,16 @@ async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
         "/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"}
     )
 
-    assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
+    assert [line["address"] for line in await audit_log(node) if line["by"] == "pay"] == [
+        "10.0.0.7"
+    ]
     assert "sent in plaintext by 10.0.0.7" in node.registry.status().problems[0].message
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_is_taken_by_the_socket_alone(node: Server, server: Mounted) -> None:
+async def test_script_check_is_accepted_only_on_the_unix_socket(
+    node: Server, server: Mounted
+) -> None:
     path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
     admin = bearer(await allow(node, "ann", admin=True))
     assert (await server.client.put(path, json=check, headers=admin)).is_error
@@ -78,13 +80,11 @@ async def test_a_script_is_taken_by_the_socket_alone(node: Server, server: Mount
         assert (await client.put(path, json=check)).is_success
 
     assert ("socket", f"uid {os.geteuid()}") in [
-        (e["protocol"], e["address"]) for e in await trail(node)
+        (e["protocol"], e["address"]) for e in await audit_log(node)
     ]
 
 
-async def test_no_token_of_an_operator_can_be_made_without_the_secret(
-    node: Server, server: Mounted
-) -> None:
+async def test_operator_token_needs_the_cluster_secret(node: Server, server: Mounted) -> None:
     real = operator_token(node.node.operator_keys[0], 1_000)
 
     await server.request(SERVICES, headers=bearer(real))
@@ -92,22 +92,18 @@ async def test_no_token_of_an_operator_can_be_made_without_the_secret(
     await server.request(SERVICES, 403, headers=bearer(operator_token(b"", 1_000)))
 
 
-async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
-    node: Server, server: Mounted
-) -> None:
+async def test_request_does_not_inherit_the_previous_token(node: Server, server: Mounted) -> None:
     await administer(node, "open")
     admin = bearer(await allow(node, "ann", admin=True))
 
-    await server.request("/v1/kv/hers", method="PUT", headers=admin)
-    await server.request("/v1/kv/nobodys", method="PUT")
+    await server.request("/v1/kv/by-admin", method="PUT", headers=admin)
+    await server.request("/v1/kv/anonymous", method="PUT")
 
-    assert "hers" in str(await trail(node))
-    assert "nobodys" not in str(await trail(node))
+    assert "by-admin" in str(await audit_log(node))
+    assert "anonymous" not in str(await audit_log(node))
 
 
-async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyone_may(
-    node: Server, server: Mounted
-) -> None:
+async def test_enforcement_closes_anonymous_connections(node: Server, server: Mounted) -> None:
     await administer(node, "open")
     await administer(node, "allow", "anyone", Grants(resolve=("web",)))
     async with connected(node, "") as unauthenticated:
@@ -116,9 +112,7 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
         assert "Reconnect with a token" in (await unauthenticated.fault(0)).message
 
 
-async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(
-    node: Server, server: Mounted
-) -> None:
+async def test_revocation_removes_instances_and_locks(node: Server, server: Mounted) -> None:
     pay = bearer(await allow(node, "pay", keys=("pay/",)))
     await server.request(
         "/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"}
@@ -134,9 +128,7 @@ async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came
     assert not catalog.keys.held_by(session)
 
 
-async def test_a_watch_says_who_made_a_change_to_operators_alone(
-    node: Server, server: Mounted
-) -> None:
+async def test_watch_shows_the_author_only_to_operators(node: Server, server: Mounted) -> None:
     async with (
         connected(node, await allow(node, "orders")) as orders,
         connected(node, await allow(node, "pay")) as pay,
@@ -157,23 +149,21 @@ async def test_a_watch_says_who_made_a_change_to_operators_alone(
                 assert change.by == by
 
 
-async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
-    node: Server, server: Mounted
-) -> None:
+async def test_access_log_has_logins_refusals_and_key_reads(node: Server, server: Mounted) -> None:
     token = await allow(node, "pay", keys_read=("pay/",))
     await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
     await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
     await server.request(SERVICES, 403, headers=bearer(token[::-1]))
 
-    seen = {(e["by"], e["what"]): e["about"] for e in await trail(node, wire.SIGHTINGS)}
+    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(node, wire.SIGHTINGS)}
 
-    assert seen["pay", "log-in"] == []
-    assert seen["pay", "read-key"] == ["pay/a"]
-    assert seen["pay", "denied"] == ["PUT /v1/kv/pay/a"]
-    assert seen["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
+    assert entries["pay", "log-in"] == []
+    assert entries["pay", "read-key"] == ["pay/a"]
+    assert entries["pay", "denied"] == ["PUT /v1/kv/pay/a"]
+    assert entries["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 
 
-async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
+async def test_expiring_token_is_reported_to_client_and_operators(
     node: Server, server: Mounted
 ) -> None:
     await administer(node, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
@@ -186,9 +176,7 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
     assert "waypost_tokens_ending 1" in (await server.request("/metrics", headers=pay)).text
 
 
-async def test_a_certificate_is_signed_only_for_the_token_that_asks(
-    node: Server, server: Mounted
-) -> None:
+async def test_certificate_is_signed_only_for_the_own_token(node: Server, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     request = signing_request(generate_key(), sha256_of(orders))
 
@@ -202,7 +190,7 @@ async def test_a_certificate_is_signed_only_for_the_token_that_asks(
 
 
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
-async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
+async def test_ui_proxy_serves_data_only_with_its_one_time_key(
     node: Server, server: Mounted
 ) -> None:
     token = await allow(node, "orders")
@@ -230,7 +218,7 @@ async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
         page.server_close()
 
 
-async def test_connection_follows_each_token_and_each_change_of_its_identity(
+async def test_connection_follows_token_and_identity_changes(
     server: Mounted,
 ) -> None:
     web, db = await allow(server.server, "web"), await allow(server.server, "db")
