@@ -62,7 +62,7 @@ STAGES = (
         tests=(
             "cli/test_main.py",
             "cli/test_resolve.py",
-            "cli/test_words.py",
+            "cli/test_messages.py",
             "integrations",
             "protocol",
             "server/api/consul/test_filters.py",

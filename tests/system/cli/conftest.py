@@ -4,11 +4,10 @@ from pathlib import Path
 import pytest
 
 import waypost
+from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
 from waypost._client.blocking import BlockingRegistry
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 
 
 @pytest.fixture
@@ -19,9 +18,8 @@ def cli(tmp_path: Path) -> Cli:
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
     """Return the native address of a node that a module shares. Tests use different services."""
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
+    with server_in_thread(http_port=None) as thread:
+        yield thread.server.native_address
 
 
 @pytest.fixture

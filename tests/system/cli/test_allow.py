@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
 from waypost._protocol.identities import Grants, grants_text
-from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 TOKEN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
@@ -20,9 +19,8 @@ TOKEN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
 @pytest.fixture
 def open_server() -> Iterator[str]:
     """Return the address of a new node without identities."""
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
+    with server_in_thread(http_port=None) as thread:
+        yield thread.server.native_address
 
 
 @pytest.fixture
@@ -137,9 +135,8 @@ def test_data_directory_access_recovers_from_lost_admin_tokens(
     config = NodeConfig(
         data_dir=str(tmp_path / "data"), secret_file=str(secret) if has_secret else ""
     )
-    thread = ServerThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
-    address = thread.server.native_address
-    try:
+    with server_in_thread(config, http_port=None) as thread:
+        address = thread.server.native_address
         unauthenticated = cli.run("allow", "mallory", "--admin", server=address)
         key = unauthenticated.out.strip().removeprefix("WAYPOST=")
         if not has_secret:
@@ -157,17 +154,13 @@ def test_data_directory_access_recovers_from_lost_admin_tokens(
         assert cli.run("services", server=allowed.out.strip().removeprefix("WAYPOST=")).code == 0
         assert cli.run("services", server=key).code == 4
         assert (tmp_path / "data" / "waypost.sock").stat().st_mode & 0o77 == 0
-    finally:
-        thread.stop()
 
 
 def test_audit_log_records_operator_creating_first_admin(
     cli: Cli,
 ) -> None:
     data = cli.directory / "data"
-    config = NodeConfig(data_dir=str(data), must_be_secured=True)
-    thread = ServerThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
-    try:
+    with server_in_thread(secured_config(data), http_port=None):
         allowed = cli.run("allow", "ann", "--admin", "--expires", "30d", "--data-dir", str(data))
         assert allowed.code == 0, allowed.err
         ann = allowed.out.strip().removeprefix("WAYPOST=")
@@ -182,8 +175,6 @@ def test_audit_log_records_operator_creating_first_admin(
         assert [each["address"] for each in lines] == [f"uid {os.geteuid()}", "127.0.0.1"]
         only = cli.run("audit", "--by", "ann", server=ann)
         assert only.out.count("\n") == 1
-    finally:
-        thread.stop()
 
 
 def test_resolve_with_revoked_token_ignores_the_cache(cli: Cli, admin: str) -> None:

@@ -4,11 +4,10 @@ import ssl
 import urllib.request
 from pathlib import Path
 
+from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
-from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 
@@ -16,18 +15,13 @@ def test_printed_certificate_verifies_https(cli: Cli, tmp_path: Path) -> None:
     secret, data = tmp_path / "secret", tmp_path / "data"
     secret.write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(data), secret_file=str(secret))
-    thread = ServerThread(
-        ServerConfig(node=config, native_port=0, http_port=0, https_port=0)
-    ).start()
-    try:
+    with server_in_thread(config, https_port=0) as thread:
         result = cli.run("ca", server=thread.server.native_address)
         context = ssl.create_default_context(cadata=result.out)
         url = f"https://{thread.server.addresses['https']}/healthz"
         with urllib.request.urlopen(url, context=context, timeout=TIMEOUT_S) as response:
             assert response.status == 200
         assert cli.run("ca", "--data-dir", str(data)).out == result.out
-    finally:
-        thread.stop()
 
     assert (result.code, result.err) == (0, "")
 

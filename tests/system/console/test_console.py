@@ -9,11 +9,10 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import waypost
+from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.browser import VIEWS, chromium, demo, faults_of
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 
@@ -73,13 +72,11 @@ def test_views_fit_all_screens_and_explain_an_election() -> None:
 
 def test_remote_site_is_shown_with_its_spillover() -> None:
     with ExitStack() as stack, chromium() as page:
-        b = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
-        stack.callback(b.stop)
+        b = stack.enter_context(server_in_thread())
         instance = Instance("orders", "far", "127.0.0.2", 80)
         b.submit(b.server.registry.register(instance, ttl_ms=0)).result()
         sites = {"b": b.server.native_address}
-        a = ServerThread(ServerConfig(native_port=0, http_port=0, sites=sites)).start()
-        stack.callback(a.stop)
+        a = stack.enter_context(server_in_thread(sites=sites))
         url, main = f"http://{a.server.http_address}/", page.locator("main")
 
         page.goto(f"{url}#/service?service=orders")

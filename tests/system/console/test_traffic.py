@@ -8,11 +8,10 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
+from tests.support.nodes import server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.browser import chromium, faults_of
 from tests.system.console.shop import Service, Shop
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.testing._registry import TemporaryRegistry
 
 SERVICES = {
@@ -103,8 +102,7 @@ def browse(url: str) -> None:
 def test_rollout_is_operated_and_its_traffic_is_shown() -> None:
     async def run() -> None:
         async with AsyncExitStack() as stack:
-            node = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
-            stack.callback(node.stop)
+            node = stack.enter_context(server_in_thread())
             shop = Shop([node.server.native_address], stack)
             await shop.open(SERVICES)
             await shop.add("orders", 2, Service(1, 1, error_rate=0.5), "2.15")

@@ -19,11 +19,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.nodes import server_in_thread
 from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.support.waiting import TIMEOUT_S
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 
 BLOCK_TIMEOUT_S = 3 * TIMEOUT_S
 """One block can start a dozen commands, or run the simulator."""
@@ -53,9 +52,7 @@ def blocks_of(page: str) -> list[Block]:
 @contextlib.contextmanager
 def environment(directory: Path) -> Iterator[dict[str, str]]:
     """Run a registry, and yield an environment with its addresses."""
-    ports = {"native_port": 0, "http_port": 0, "dns_port": 0, "xds_port": 0}
-    thread = ServerThread(ServerConfig(**ports)).start()
-    try:
+    with server_in_thread(dns_port=0, xds_port=0) as thread:
         yield {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -67,8 +64,6 @@ def environment(directory: Path) -> Iterator[dict[str, str]]:
             "WAYPOST_XDS": thread.server.addresses["xds"],
             "XDG_CACHE_HOME": str(directory / "cache"),
         }
-    finally:
-        thread.stop()
 
 
 def run_page(page: str, directory: Path) -> None:

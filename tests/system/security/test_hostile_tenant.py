@@ -24,10 +24,10 @@ from envoy.service.discovery.v3 import discovery_pb2
 from tests.support.dns_client import DnsClient
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import payload
+from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, bearer, connected
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
-from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._protocol import wire
@@ -38,7 +38,6 @@ from waypost._server.api.xds import server as xds
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import HttpListener
 
 STALL_S_MAX = 0.05
@@ -51,14 +50,13 @@ Attack = Callable[[], Awaitable[bool]]
 
 
 @pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[Mounted]:
-    config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-    async with mounted(config, dns_port=0, xds_port=0) as server:
+async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    async with running_server(secured_config(tmp_path), dns_port=0, xds_port=0) as server:
         yield server
 
 
-def http_operations(server: Mounted) -> Iterator[str]:
-    dispatcher = server.server.listener(HttpListener).server.dispatcher
+def http_operations(server: LocalServer) -> Iterator[str]:
+    dispatcher = server.listener(HttpListener).server.dispatcher
     for mount, api in (("", dispatcher._main), *dispatcher._mounted.items()):
         for path, routes in api.router.resources.items():
             for method, route in routes.methods.items():
@@ -67,7 +65,7 @@ def http_operations(server: Mounted) -> Iterator[str]:
                     yield f"{method} {MOUNTS.get(mount, '')}{path}"
 
 
-async def test_every_operation_has_a_hostile_request(server: Mounted) -> None:
+async def test_every_operation_has_a_hostile_request(server: LocalServer) -> None:
     source = Path(wire.__file__).read_text()
     kinds = {
         int(kind)
@@ -85,7 +83,7 @@ async def test_every_operation_has_a_hostile_request(server: Mounted) -> None:
 class Client:
     """An identity with a client for each API."""
 
-    def __init__(self, server: Mounted, token: str) -> None:
+    def __init__(self, server: LocalServer, token: str) -> None:
         self.server = server
         self.token = token
         self.headers = bearer(token) | {"x-waypost-node": NODE, "accept": "application/json"}
@@ -99,7 +97,7 @@ class Client:
 
     @contextlib.asynccontextmanager
     async def xds(self, method: str) -> AsyncIterator[Any]:
-        async with grpc.aio.insecure_channel(self.server.server.addresses["xds"]) as channel:
+        async with grpc.aio.insecure_channel(self.server.addresses["xds"]) as channel:
             metadata = (("x-consul-token", self.token),)
             yield channel.stream_stream(f"/{xds.SERVICE}/{method}")(metadata=metadata)
 
@@ -138,7 +136,7 @@ class Attacker(Client):
         token: str | None = self.token
         if kind == wire.AGENT_TUNNEL:  # This frame replaces HELLO.
             token, body = None, msgspec.structs.replace(body, token=token)
-        async with connected(self.server.server, token) as peer:
+        async with connected(self.server, token) as peer:
             frame_id = peer.request(kind, body)
             if kind in (wire.UNWATCH, wire.SEEN, wire.CHOICE, wire.PONG):
                 frame_id = peer.request(wire.PING)  # These requests have no response.
@@ -149,7 +147,7 @@ class Attacker(Client):
     async def nacos(self, kind: Any, body: Any) -> bool:
         login = f"/nacos/v1/auth/login?username=odd&password={self.token}"
         token = (await self.server.request(login, method="POST")).json()["accessToken"]
-        peer = await NacosPeer.connect(self.server.server.addresses["nacos"])
+        peer = await NacosPeer.connect(self.server.addresses["nacos"])
         try:
             response = await peer.call(payload(kind, body, token))
             peer.send_oneway(kind, **body)
@@ -175,7 +173,7 @@ class Attacker(Client):
 
     async def dns(self, _: Any, name: Any) -> bool:
         for kind in ("ANY", "SRV", "PTR"):
-            await DnsClient(self.server.server).query(name, kind)
+            await DnsClient(self.server).query(name, kind)
         return True
 
 
@@ -216,8 +214,8 @@ class Victim(Client):
         for service in node["Services"].values():
             ports = [each["Port"] for each in service.get("TaggedAddresses", {}).values()]
             assert max([service["Weights"]["Warning"], *ports]) < 2**31
-        dns = DnsClient(self.server.server)
-        async with connected(self.server.server, self.token) as peer:
+        dns = DnsClient(self.server)
+        async with connected(self.server, self.token) as peer:
             records = (await peer.resolve("orders")).records
         return {
             "native": records,
@@ -302,13 +300,13 @@ async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
 
 
 async def test_hostile_tenant_does_not_harm_another(
-    server: Mounted, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    server: LocalServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    victim = Victim(server, await allow(server.server, "orders", keys=("orders/",)))
-    attacker = Attacker(server, await allow(server.server, "odd", **hostile.GRANTS))
-    admin = Client(server, await allow(server.server, "ann", admin=True))
+    victim = Victim(server, await allow(server, "orders", keys=("orders/",)))
+    attacker = Attacker(server, await allow(server, "odd", **hostile.GRANTS))
+    admin = Client(server, await allow(server, "ann", admin=True))
     attacker.lock = await victim.register()
-    catalog = server.server.node.catalog
+    catalog = server.node.catalog
     state, responses = state_of_victim(catalog), await victim.responses()
     denied, stalls = set[str](), dict[str, float]()
 

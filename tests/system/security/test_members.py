@@ -13,10 +13,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.support.clusters import Cluster
 from tests.support.secured import administer, allow, connected, connection_string_for
 from tests.support.waiting import wait_until
-from tests.unit.server.cluster.nodes import World, scenario
-from tests.unit.server.cluster.test_peer_credentials import secret, send_first_frame
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN
@@ -25,6 +24,7 @@ from waypost._protocol import wire
 from waypost._protocol.commands import RotateSecret
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.frames import encode_frame
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.catalog.snapshot_format import dump, load
@@ -48,44 +48,61 @@ from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable, Waypo
 from waypost.model import Instance
 
 
-async def invite(world: World, name: str = "") -> dict[str, object]:
+def secret(cluster: Cluster) -> dict[str, str]:
+    """Return the option that gives a node the cluster's first secret."""
+    file = cluster.directory / "secret"
+    if not file.exists():
+        file.write_text(generate_cluster_secret())
+    return {"secret_file": str(file)}
+
+
+async def invite(cluster: Cluster, name: str = "") -> dict[str, object]:
     """Create an invite, and return the options of a node that joins with it."""
     invite = generate_invite()
-    await administer(world.up["a"], "invite", name, sha256=sha256_of(invite))
-    connection_string = parse_connection_string(connection_string_for(world.up["a"], invite))
-    return {"invite": connection_string, "seeds": (world.line["a"],), "must_be_secured": True}
+    await administer(cluster.up["a"], "invite", name, sha256=sha256_of(invite))
+    connection_string = parse_connection_string(connection_string_for(cluster.up["a"], invite))
+    return {
+        "invite": connection_string,
+        "seeds": (cluster.addresses["a"],),
+        "must_be_secured": True,
+    }
 
 
-def hello(world: World) -> bytes:
-    cluster = world.up["a"].node.cluster
+def hello(cluster: Cluster) -> bytes:
+    cluster_id = cluster.up["a"].node.cluster
     nid = 1 + secrets.randbits(31)
     return peer_frames.encode(
-        PeerHello(PEER_VERSION, cluster, int(cluster, 16), nid, "x", 1, "", Build("test", NEWEST))
+        PeerHello(
+            PEER_VERSION, cluster_id, int(cluster_id, 16), nid, "x", 1, "", Build("test", NEWEST)
+        )
     )
 
 
-async def is_accepted(world: World, keys: NodeKeys | None = None) -> bool:
+async def is_accepted(cluster: Cluster, keys: NodeKeys | None = None) -> bool:
     """Return True if a new node with these keys, or with none, is accepted as a peer."""
     tls = None if keys is None else keys.dials["ssl"]
     if tls is not None:
         tls.verify_mode = 0  # An attacker does not verify the server.
-    with contextlib.suppress(OSError, AssertionError):
-        return (await send_first_frame(world.line["a"], PEER_HELLO, hello(world), tls))[
-            0
-        ] == PEER_WELCOME
+    with contextlib.suppress(OSError, EOFError):
+        address = split_host_port(cluster.addresses["a"])
+        reader, writer = await asyncio.open_connection(*address, ssl=tls)
+        with contextlib.closing(writer):
+            writer.write(encode_frame(PEER_HELLO, 1, hello(cluster)))
+            *_length, kind = await reader.readexactly(5)
+            return kind == PEER_WELCOME
     return False
 
 
-async def wait_for_links(world: World) -> None:
+async def wait_for_links(cluster: Cluster) -> None:
     """Wait until every node has a link to every other one with the current secret."""
 
     def is_connected() -> bool:
-        for each in world.up.values():
-            peers, fingerprint = each.node.peers.peers, world.up["a"].node.fingerprint
+        for each in cluster.up.values():
+            peers, fingerprint = each.node.peers.peers, cluster.up["a"].node.fingerprint
             links = [link for link in peers._links.values() if link.is_up]
             if (
                 sum(link.credentials.fingerprint == fingerprint for link in links)
-                < len(world.up) - 1
+                < len(cluster.up) - 1
             ):
                 return False
         return True
@@ -94,29 +111,29 @@ async def wait_for_links(world: World) -> None:
 
 
 @contextlib.asynccontextmanager
-async def writing(world: World) -> AsyncIterator[None]:
+async def writing(cluster: Cluster) -> AsyncIterator[None]:
     """Write at every node during the block. Without origins, a lost frame fails a write."""
     is_stopped = False
 
     async def write(name: str) -> None:
         instance = Instance("load", name, "127.1.0.1", 80)
         while not is_stopped:
-            await world.up[name].registry.register(instance, ttl_ms=0)
+            await cluster.up[name].registry.register(instance, ttl_ms=0)
 
     with pytest.MonkeyPatch.context() as patch:
         for limit in ("CONNECT_S", "REPLACE_S"):  # A busy machine stalls for longer than these.
             patch.setattr(f"waypost._server.transport.peers.{limit}", 3.0)
         async with asyncio.TaskGroup() as group:
-            for name in world.up:
+            for name in cluster.up:
                 group.create_task(write(name))
             yield
-            await wait_for_links(world)
+            await wait_for_links(cluster)
             is_stopped = True
 
 
-async def try_to_replace(world: World, old: str, new: str) -> bool:
+async def try_to_replace(cluster: Cluster, old: str, new: str) -> bool:
     with contextlib.suppress(WaypostError, OSError, EOFError):  # The learner has not caught up yet.
-        await world.request("replace", old, new)
+        await cluster.request("replace", old, new)
         return True
     return False
 
@@ -126,71 +143,72 @@ LONG_ELECTIONS = {"settings": replace(LAN, election=5_000_000_000)}
 
 
 async def test_invite_admits_one_machine_with_one_name(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=True)
-        for_any, for_d = await invite(world), await invite(world, "d")
-        await world.start("b", **for_any)
-        await world.until_they_vote("ab")
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=True)
+        for_any, for_d = await invite(cluster), await invite(cluster, "d")
+        await cluster.launch("b", **for_any)
+        await cluster.wait_for_voters("ab")
 
         with pytest.raises(Rejected, match="already used by another machine"):
-            await world.start("c", **for_any)
+            await cluster.launch("c", **for_any)
         with pytest.raises(Rejected, match="for a node named 'd'"):
-            await world.start("c", **for_d)
+            await cluster.launch("c", **for_d)
         with pytest.raises(Rejected, match="unknown or has expired"):
-            await world.start(
+            await cluster.launch(
                 "c", **for_d | {"invite": replace(for_d["invite"], token=generate_invite())}
             )
         assert not secret_path(tmp_path / "c").exists()
 
-        await world.up.pop("b").stop()
-        await world.start("b", **for_any)  # A restart may repeat the spent invite.
-        await world.until(
-            lambda state: [m.admitted_by for m in state.members] == ["secret", "invite"]
+        await cluster.stop("b")
+        await cluster.launch("b", **for_any)  # A restart may repeat the spent invite.
+        await cluster.wait_for_status(
+            lambda state: [m.admitted_by for m in state.members] == ["secret", "invite"],
+            "b is admitted by its invite",
         )
 
 
 async def test_removed_node_learns_only_of_its_removal(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world))
-        await world.register("c", "before")
-        await wait_for_links(world)
-        removed = world.up["c"].node
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster))
+        await cluster.register("c", "before")
+        await wait_for_links(cluster)
+        removed = cluster.up["c"].node
 
         await request_cluster(
-            connection_string_for(world.up["c"]), wire.ClusterRequest("remove", "c")
+            connection_string_for(cluster.up["c"]), wire.ClusterRequest("remove", "c")
         )
 
         await wait_until(
             lambda: "was removed from the cluster in epoch 2" in removed.unready_reason,
             "c reports its removal",
         )
-        await world.register("a", "after")
-        assert not await is_accepted(world, removed.keys)
+        await cluster.register("a", "after")
+        assert not await is_accepted(cluster, removed.keys)
         assert set(removed.catalog.service("orders")) == {"before"}
 
 
 async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
-        await wait_for_links(world)
-        a, token = world.up["a"], await allow(world.up["a"], "orders")
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await wait_for_links(cluster)
+        a, token = cluster.up["a"], await allow(cluster.up["a"], "orders")
         old_connection_string, old_operator, attacker = (
             connection_string_for(a, token),
             connection_string_for(a),
             NodeKeys("", "x"),
         )
         attacker.use(a.node.keys.present)
-        unused = await invite(world)
+        unused = await invite(cluster)
 
-        async with writing(world):
-            await administer(world.up["b"], "rotate-secret")
+        async with writing(cluster):
+            await administer(cluster.up["b"], "rotate-secret")
             await a.node.barrier()
 
-        assert not await is_accepted(world, attacker)
+        assert not await is_accepted(cluster, attacker)
         with pytest.raises(Unauthenticated):
             await read_status(old_operator)
         with pytest.raises(Rejected, match="unknown or has expired"):
-            await world.start("d", **unused)
+            await cluster.launch("d", **unused)
         assert (
             "used by orders at 127.0.0.1"
             in (await read_status(old_connection_string))[0].problems[0].message
@@ -200,21 +218,23 @@ async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path
         with pytest.raises(Unavailable, match="does not match fingerprint"):
             await read_status(old_connection_string)
         await read_status(connection_string_for(a, token))
-        await world.up.pop("c").stop()
-        await world.start("c", **secret(world))  # Its file still has the old secret.
-        await world.register("c", "after")
+        await cluster.stop("c")
+        await cluster.launch("c", **secret(cluster))  # Its file still has the old secret.
+        await cluster.register("c", "after")
         attacker.use(a.node.keys.present)
-        assert await is_accepted(world, attacker), "The new secret must be sufficient."
+        assert await is_accepted(cluster, attacker), "The new secret must be sufficient."
 
 
 async def test_learner_gets_the_new_secret_only_if_named(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=True)
-        a, file = world.up["a"], str(secret_path(tmp_path / "a"))
-        await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
-        named, attacker = world.up["b"].node, world.up["c"].node
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=True)
+        a, file = cluster.up["a"], str(secret_path(tmp_path / "a"))
+        await cluster.launch(
+            "b", "c", seeds=(cluster.addresses["a"],), secret_file=file, follows_only=True
+        )
+        named, attacker = cluster.up["b"].node, cluster.up["c"].node
         offered = ClusterSecret(generate_cluster_secret())
         with pytest.raises(Rejected, match="Only a member"):
             await attacker.peers.call("a", STAGE, wire.encode([offered.fingerprint, offered.text]))
@@ -222,16 +242,16 @@ async def test_learner_gets_the_new_secret_only_if_named(
         assert (await administer(a, "rotate-secret", learners=("b",))).sent_to == ["b"]
 
         await wait_until(lambda: named.fingerprint == a.node.fingerprint, "b has the new secret")
-        await allow(world.up["b"], "orders")
+        await allow(cluster.up["b"], "orders")
         assert a.node.fingerprint not in [each.fingerprint for each in attacker.keys.trusted]
 
 
 async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
-        await wait_for_links(world)
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await wait_for_links(cluster)
         async with connected(
-            world.up["a"], connection_string_for(world.up["a"]).partition("@")[0]
+            cluster.up["a"], connection_string_for(cluster.up["a"]).partition("@")[0]
         ) as operator:
             for _ in range(2):
                 operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
@@ -241,16 +261,16 @@ async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> 
                     frames.append(await operator.frame())
 
         assert [frame[0] for frame in frames].count(wire.ALLOWED) == 1, frames
-        await wait_for_links(world)
-        assert world.up["a"].node.catalog.trust.fingerprint == world.up["c"].node.fingerprint
+        await wait_for_links(cluster)
+        assert cluster.up["a"].node.catalog.trust.fingerprint == cluster.up["c"].node.fingerprint
 
 
 async def test_rotation_is_confirmed_despite_an_access_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=True)
-        a, flush = world.up["a"], NodeKeys.flush
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=True)
+        a, flush = cluster.up["a"], NodeKeys.flush
 
         async def flush_during_access_change(keys: NodeKeys) -> None:
             for callback in list(a.node.on_new_access):
@@ -265,9 +285,9 @@ async def test_rotation_is_confirmed_despite_an_access_change(
 
 
 async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=True)
-        node, was_open = world.up["a"].node, list[bool]()
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=True)
+        node, was_open = cluster.up["a"].node, list[bool]()
         node.on_new_access.append(lambda: was_open.append(node.peers.peers.takes_plain))
         present, old = node.catalog, load(dump(node.catalog))
         old.trust = replace(old.trust, is_reopened=True)
@@ -279,79 +299,79 @@ async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -
 
 
 async def test_rotation_can_exclude_a_stolen_member(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
-        await wait_for_links(world)
-        await world.up.pop("c").stop()
-        a = world.up["a"]
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await wait_for_links(cluster)
+        await cluster.stop("c")
+        a = cluster.up["a"]
         with pytest.raises(Rejected, match="c cannot receive the secret"):
             await administer(a, "rotate-secret")
 
         await administer(a, "rotate-secret", without=("c",))
 
-        assert not await is_accepted(world, NodeKeys(str(tmp_path / "c"), "c"))
-        await world.register("b", "after")
+        assert not await is_accepted(cluster, NodeKeys(str(tmp_path / "c"), "c"))
+        await cluster.register("b", "after")
 
 
 async def test_member_that_missed_a_rotation_entry_rejoins(tmp_path: Path) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world), **LONG_ELECTIONS)
-        await world.register("c", "before")
-        new, a = ClusterSecret(generate_cluster_secret()), world.up["a"].node
-        for each in world.up.values():
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await cluster.register("c", "before")
+        new, a = ClusterSecret(generate_cluster_secret()), cluster.up["a"].node
+        for each in cluster.up.values():
             await each.node.keys.stage(new)
-        keys = tuple(each.node.keys.key_hash for each in world.up.values())
-        await world.up.pop("c").stop()
-        await world.up["a"].registry.write([RotateSecret(new.fingerprint, a.fingerprint, keys, 1)])
+        keys = tuple(each.node.keys.key_hash for each in cluster.up.values())
+        await cluster.stop("c")
+        await cluster.up["a"].registry.write(
+            [RotateSecret(new.fingerprint, a.fingerprint, keys, 1)]
+        )
 
-        await world.start("c", **secret(world))
+        await cluster.launch("c", **secret(cluster))
 
-        await world.holds_all("c")
-        assert world.up["c"].node.fingerprint == new.fingerprint
+        await cluster.assert_has("c", "before")
+        assert cluster.up["c"].node.fingerprint == new.fingerprint
 
 
 async def test_cluster_is_secured_and_reopened_without_failures(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start(
-            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **LONG_ELECTIONS
-        )
-        await wait_for_links(world)
-        a = world.up["a"]
-        async with connected(world.up["c"], "") as anonymous:
-            async with writing(world):
-                state = await request_access(world.line["a"], wire.AccessRequest("secure"))
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**LONG_ELECTIONS)
+        await wait_for_links(cluster)
+        a = cluster.up["a"]
+        async with connected(cluster.up["c"], "") as anonymous:
+            async with writing(cluster):
+                state = await request_access(cluster.addresses["a"], wire.AccessRequest("secure"))
             assert (state.mode, sorted(state.sent_to)) == ("mixed", ["b", "c"])
-            assert not await is_accepted(world)
+            assert not await is_accepted(cluster)
             await anonymous.register("orders", "before")
             with pytest.raises(Denied):
                 await request_access(
-                    world.line["a"], wire.AccessRequest("invite", sha256=b"x" * 32)
+                    cluster.addresses["a"], wire.AccessRequest("invite", sha256=b"x" * 32)
                 )
             with pytest.raises(Denied):
-                await request_cluster(world.line["a"], wire.ClusterRequest("remove", "c"))
-            await world.up["c"].node.barrier()
+                await request_cluster(cluster.addresses["a"], wire.ClusterRequest("remove", "c"))
+            await cluster.up["c"].node.barrier()
             assert (
                 await anonymous.fault(anonymous.request(wire.BACKUP, "default"))
             ).code == "denied"
             with pytest.raises(Rejected, match="connects to c over native without a token"):
                 await administer(a, "enforce")
         await wait_until(
-            lambda: not any(each.node.clients.connections for each in world.up.values()),
+            lambda: not any(each.node.clients.connections for each in cluster.up.values()),
             "all client connections are closed",
         )
 
         assert (await administer(a, "enforce")).mode == "enforced"
         with pytest.raises(Unauthenticated):
-            await read_status(world.line["a"])
+            await read_status(cluster.addresses["a"])
 
         assert (await administer(a, "open")).mode == "mixed"
-        assert not await is_accepted(world)
+        assert not await is_accepted(cluster)
         assert (await administer(a, "open")).mode == "open"
-        await world.start("d", seeds=(world.line["a"],))
-        await world.until_they_vote("abcd")
-        await world.holds_all("d")
+        await cluster.launch("d", seeds=(cluster.addresses["a"],))
+        await cluster.wait_for_voters("abcd")
+        await cluster.assert_has("d", "before")
         # A secret that is in use is never sent in plaintext.
         with pytest.raises(Rejected, match="secret is missing on d"):
             await administer(a, "secure")
@@ -360,63 +380,65 @@ async def test_cluster_is_secured_and_reopened_without_failures(
 async def test_cluster_is_secured_without_sending_the_secret(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c")
-        await world.register("a", "before")
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch()
+        await cluster.register("a", "before")
         for name in "abc":
-            await world.up.pop(name).stop()
-            await world.start(name, **secret(world))
-            await world.holds_all(name)
-            await wait_for_links(world)
+            await cluster.stop(name)
+            await cluster.launch(name, **secret(cluster))
+            await cluster.assert_has(name, "before")
+            await wait_for_links(cluster)
             if name == "b":
                 with pytest.raises(Rejected, match="secret is missing on c"):
-                    await administer(world.up["a"], "secure", sends_secret=False)
+                    await administer(cluster.up["a"], "secure", sends_secret=False)
 
-        state = await administer(world.up["a"], "secure", sends_secret=False)
+        state = await administer(cluster.up["a"], "secure", sends_secret=False)
 
         assert (state.mode, state.sent_to) == ("mixed", [])
-        await wait_for_links(world)
+        await wait_for_links(cluster)
         assert secret_path(tmp_path / "c").read_text() == (tmp_path / "secret").read_text()
 
 
 async def test_member_rejoins_after_all_others_were_replaced(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", "b", "c", **secret(world))
-        await world.register("c", "before")
-        await world.up.pop("c").stop()
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**secret(cluster))
+        await cluster.register("c", "before")
+        await cluster.stop("c")
         for old, new in ("ad", "be"):
-            file = secret(world)["secret_file"]
-            await world.start(new, seeds=(world.line[old],), secret_file=file, follows_only=True)
-            await world.holds_all(new)
-            await wait_until(partial(try_to_replace, world, old, new), f"{new} replaces {old}")
-            await world.up.pop(old).stop()
+            file = secret(cluster)["secret_file"]
+            await cluster.launch(
+                new, seeds=(cluster.addresses[old],), secret_file=file, follows_only=True
+            )
+            await cluster.assert_has(new, "before")
+            await wait_until(partial(try_to_replace, cluster, old, new), f"{new} replaces {old}")
+            await cluster.stop(old)
 
-        await world.start("c", **secret(world))
+        await cluster.launch("c", **secret(cluster))
 
-        await world.holds_all("c")
-        await world.up.pop("d").stop()
-        await world.register("c", "with-its-vote")
+        await cluster.assert_has("c", "before")
+        await cluster.stop("d")
+        await cluster.register("c", "with-its-vote")
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
 async def test_forged_epoch_is_accepted_only_by_an_open_registry(
     tmp_path: Path, is_secured: bool
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=is_secured)
-        engine = world.up["a"].node.engine
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=is_secured)
+        engine = cluster.up["a"].node.engine
         epoch, first = engine.member_status.epoch, engine.member_status.last + 5
         forged = replace(epoch, number=2, engine="raft", members={5: Peer("x", "")}, first=first)
 
-        async with connected(world.up["a"]) as unauthenticated:
-            unauthenticated.raw(encode_frame(PEER_HELLO, 0, hello(world)))
+        async with connected(cluster.up["a"]) as unauthenticated:
+            unauthenticated.raw(encode_frame(PEER_HELLO, 0, hello(cluster)))
             await unauthenticated.frame()
             unauthenticated.raw(encode_frame(MEMBER, 0, encode_message(EpochKnown(forged, True))))
             if is_secured:
                 assert await unauthenticated.receives_eof()
-                await allow(world.up["a"], "orders")
+                await allow(cluster.up["a"], "orders")
             await wait_until(
                 lambda: engine.member_status.epoch.number == (1 if is_secured else 2),
                 "the node is in the expected epoch",
@@ -426,26 +448,26 @@ async def test_forged_epoch_is_accepted_only_by_an_open_registry(
 async def test_restore_keeps_tokens_valid_only_with_the_secret(
     tmp_path: Path,
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await world.start("a", must_be_secured=True)
+    async with Cluster(tmp_path, "", spares="abcd") as cluster:
+        await cluster.launch("a", must_be_secured=True)
         connection_string = connection_string_for(
-            world.up["a"], await allow(world.up["a"], "orders")
+            cluster.up["a"], await allow(cluster.up["a"], "orders")
         )
-        unused, text = await invite(world), secret_path(tmp_path / "a").read_text()
-        _, chunks = await world.up["a"].registry.backup("linearizable")
+        unused, text = await invite(cluster), secret_path(tmp_path / "a").read_text()
+        _, chunks = await cluster.up["a"].registry.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
 
         async def restored(**options: object) -> list[str]:
-            await world.stop()
+            await cluster.stop()
             shutil.rmtree(tmp_path / "a")
             done = restore(tmp_path / "backup", tmp_path / "a", name="a", **options)
-            await world.start("a", must_be_secured=True)
+            await cluster.launch("a", must_be_secured=True)
             return done.identities
 
         assert await restored(secret=text) == ["orders"]
         await read_status(connection_string)
         with pytest.raises(Rejected, match="unknown or has expired"):
-            await world.start("b", **unused)
+            await cluster.launch("b", **unused)
         await restored()
         with pytest.raises(Unavailable, match="does not match fingerprint"):
             await read_status(connection_string)
@@ -463,21 +485,19 @@ async def test_keys_are_never_synced_on_the_event_loop(
         threads.add(threading.current_thread())
         fsync(file)
 
-    async with scenario(tmp_path) as world:
-        await world.start(
-            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **LONG_ELECTIONS
-        )
-        await wait_for_links(world)
+    async with Cluster(tmp_path, spares="de") as cluster:
+        await cluster.launch(**LONG_ELECTIONS)
+        await wait_for_links(cluster)
         monkeypatch.setattr(os, "fsync", record)
 
-        await request_access(world.line["a"], wire.AccessRequest("secure"))
-        await wait_for_links(world)
-        await administer(world.up["a"], "rotate-secret")
-        new = world.up["a"].node.fingerprint
+        await request_access(cluster.addresses["a"], wire.AccessRequest("secure"))
+        await wait_for_links(cluster)
+        await administer(cluster.up["a"], "rotate-secret")
+        new = cluster.up["a"].node.fingerprint
 
         assert NodeKeys(str(tmp_path / "a"), "a").fingerprint == new
         await wait_until(
-            lambda: all(each.node.fingerprint == new for each in world.up.values()),
+            lambda: all(each.node.fingerprint == new for each in cluster.up.values()),
             "every node has the new secret",
         )
     assert {NodeKeys(str(tmp_path / name), name).fingerprint for name in "bc"} == {new}

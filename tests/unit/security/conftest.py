@@ -4,9 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.server.api.mounted import Mounted, mounted
-from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
+from tests.support.nodes import LocalServer, running_server, secured_config
 
 
 @pytest.fixture
@@ -16,13 +14,7 @@ def server_options() -> dict[str, Any]:
 
 
 @pytest.fixture
-async def server(tmp_path: Path, server_options: dict[str, Any]) -> AsyncIterator[Mounted]:
+async def server(tmp_path: Path, server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
     """Start a server that requires authentication."""
-    config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-    async with mounted(config, **server_options) as server:
+    async with running_server(secured_config(tmp_path), **server_options) as server:
         yield server
-
-
-@pytest.fixture
-def node(server: Mounted) -> Server:
-    return server.server

@@ -8,6 +8,7 @@ import threading
 import httpx2
 import pytest
 
+from tests.support.nodes import LocalServer
 from tests.support.secured import (
     administer,
     allow,
@@ -15,13 +16,11 @@ from tests.support.secured import (
     connected,
     connection_string_for,
 )
-from tests.unit.server.api.mounted import Mounted
 from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
 from waypost._client.admin import read_audit, read_certificate
 from waypost._protocol import wire
 from waypost._protocol.certificates import generate_key, signing_request
 from waypost._protocol.identities import Grants, sha256_of
-from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
@@ -29,112 +28,108 @@ from waypost.errors import Invalid, Rejected
 SERVICES = "/v1/catalog/services"
 
 
-async def audit_log(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
-    chunks = [chunk async for chunk in read_audit(connection_string_for(node), 600_000, kind)]
+async def audit_log(server: LocalServer, kind: int = wire.AUDIT) -> list[dict[str, object]]:
+    chunks = [chunk async for chunk in read_audit(connection_string_for(server), 600_000, kind)]
     return [json.loads(line) for line in b"".join(chunks).splitlines()]
 
 
-async def test_request_through_a_local_proxy_is_not_local(node: Server, server: Mounted) -> None:
+async def test_request_through_a_local_proxy_is_not_local(server: LocalServer) -> None:
     await server.request(SERVICES, 403)
-    await administer(node, "allow", "local", Grants(resolve=("*",)))
+    await administer(server, "allow", "local", Grants(resolve=("*",)))
 
     await server.request(SERVICES)
     await server.request(SERVICES, 403, headers={"X-Forwarded-For": "127.0.0.1"})
     await server.request(SERVICES, 403, headers={"Host": "evil.example"})
     await server.request(
-        SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))}
+        SERVICES, headers={"Host": "any.example", **bearer(await allow(server, "pay"))}
     )
-    assert "local may resolve *" in node.registry.status().without_token
+    assert "local may resolve *" in server.registry.status().without_token
 
 
 @pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
-async def test_trusted_proxy_supplies_client_address_and_scheme(
-    node: Server, server: Mounted
-) -> None:
-    pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
+async def test_trusted_proxy_supplies_client_address_and_scheme(server: LocalServer) -> None:
+    pay = bearer(await allow(server, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
 
     await server.request("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
     await server.request(
         "/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"}
     )
 
-    assert [line["address"] for line in await audit_log(node) if line["by"] == "pay"] == [
+    assert [line["address"] for line in await audit_log(server) if line["by"] == "pay"] == [
         "10.0.0.7"
     ]
-    assert "sent in plaintext by 10.0.0.7" in node.registry.status().problems[0].message
+    assert "sent in plaintext by 10.0.0.7" in server.registry.status().problems[0].message
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_script_check_is_accepted_only_on_the_unix_socket(
-    node: Server, server: Mounted
-) -> None:
+async def test_script_check_is_accepted_only_on_the_unix_socket(server: LocalServer) -> None:
     path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
-    admin = bearer(await allow(node, "ann", admin=True))
+    admin = bearer(await allow(server, "ann", admin=True))
     assert (await server.client.put(path, json=check, headers=admin)).is_error
-    assert not node.node.catalog.checks.count
+    assert not server.node.catalog.checks.count
 
     by_socket = httpx2.AsyncHTTPTransport(
-        uds=f"{node.registry.status().data_dir}/{SOCKET_FILE}", verify=False
+        uds=f"{server.registry.status().data_dir}/{SOCKET_FILE}", verify=False
     )
     async with httpx2.AsyncClient(transport=by_socket, base_url="http://localhost") as client:
         assert (await client.put(path, json=check)).is_success
 
     assert ("socket", f"uid {os.geteuid()}") in [
-        (e["protocol"], e["address"]) for e in await audit_log(node)
+        (e["protocol"], e["address"]) for e in await audit_log(server)
     ]
 
 
-async def test_operator_token_needs_the_cluster_secret(node: Server, server: Mounted) -> None:
-    real = operator_token(node.node.operator_keys[0], 1_000)
+async def test_operator_token_needs_the_cluster_secret(server: LocalServer) -> None:
+    real = operator_token(server.node.operator_keys[0], 1_000)
 
     await server.request(SERVICES, headers=bearer(real))
     await server.request(SERVICES, 403, headers=bearer("0" * 8 + real[8:]))
     await server.request(SERVICES, 403, headers=bearer(operator_token(b"", 1_000)))
 
 
-async def test_request_does_not_inherit_the_previous_token(node: Server, server: Mounted) -> None:
-    await administer(node, "open")
-    admin = bearer(await allow(node, "ann", admin=True))
+async def test_request_does_not_inherit_the_previous_token(server: LocalServer) -> None:
+    await administer(server, "open")
+    admin = bearer(await allow(server, "ann", admin=True))
 
     await server.request("/v1/kv/by-admin", method="PUT", headers=admin)
     await server.request("/v1/kv/anonymous", method="PUT")
 
-    assert "by-admin" in str(await audit_log(node))
-    assert "anonymous" not in str(await audit_log(node))
+    assert "by-admin" in str(await audit_log(server))
+    assert "anonymous" not in str(await audit_log(server))
 
 
-async def test_enforcement_closes_anonymous_connections(node: Server, server: Mounted) -> None:
-    await administer(node, "open")
-    await administer(node, "allow", "anyone", Grants(resolve=("web",)))
-    async with connected(node, "") as unauthenticated:
-        await administer(node, "enforce", anyway=True)
+async def test_enforcement_closes_anonymous_connections(server: LocalServer) -> None:
+    await administer(server, "open")
+    await administer(server, "allow", "anyone", Grants(resolve=("web",)))
+    async with connected(server, "") as unauthenticated:
+        await administer(server, "enforce", anyway=True)
 
         assert "Reconnect with a token" in (await unauthenticated.fault(0)).message
 
 
-async def test_revocation_removes_instances_and_locks(node: Server, server: Mounted) -> None:
-    pay = bearer(await allow(node, "pay", keys=("pay/",)))
+async def test_revocation_removes_instances_and_locks(server: LocalServer) -> None:
+    pay = bearer(await allow(server, "pay", keys=("pay/",)))
     await server.request(
         "/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"}
     )
     session = (await server.request("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
     await server.request(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
-    catalog = node.node.catalog
+    catalog = server.node.catalog
     assert catalog.keys.held_by(session)
 
-    assert (await administer(node, "revoke", "pay")).outcome == 1
+    assert (await administer(server, "revoke", "pay")).outcome == 1
 
     assert catalog.service("pay") is None
     assert not catalog.keys.held_by(session)
 
 
-async def test_watch_shows_the_author_only_to_operators(node: Server, server: Mounted) -> None:
+async def test_watch_shows_the_author_only_to_operators(server: LocalServer) -> None:
     async with (
-        connected(node, await allow(node, "orders")) as orders,
-        connected(node, await allow(node, "pay")) as pay,
-        connected(node, await allow(node, "ops", operate=("orders",))) as ops,
+        connected(server, await allow(server, "orders")) as orders,
+        connected(server, await allow(server, "pay")) as pay,
+        connected(server, await allow(server, "ops", operate=("orders",))) as ops,
     ):
-        before = node.node.revision
+        before = server.node.revision
         for watcher in (pay, ops):
             watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
             await watcher.receive(wire.SNAPSHOT, 7)
@@ -149,13 +144,13 @@ async def test_watch_shows_the_author_only_to_operators(node: Server, server: Mo
                 assert change.by == by
 
 
-async def test_access_log_has_logins_refusals_and_key_reads(node: Server, server: Mounted) -> None:
-    token = await allow(node, "pay", keys_read=("pay/",))
+async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer) -> None:
+    token = await allow(server, "pay", keys_read=("pay/",))
     await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
     await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
     await server.request(SERVICES, 403, headers=bearer(token[::-1]))
 
-    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(node, wire.SIGHTINGS)}
+    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.SIGHTINGS)}
 
     assert entries["pay", "log-in"] == []
     assert entries["pay", "read-key"] == ["pay/a"]
@@ -163,40 +158,38 @@ async def test_access_log_has_logins_refusals_and_key_reads(node: Server, server
     assert entries["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 
 
-async def test_expiring_token_is_reported_to_client_and_operators(
-    node: Server, server: Mounted
-) -> None:
-    await administer(node, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
-    pay = bearer(await allow(node, "pay"))
+async def test_expiring_token_is_reported_to_client_and_operators(server: LocalServer) -> None:
+    await administer(server, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
+    pay = bearer(await allow(server, "pay"))
 
-    async with connected(node) as peer:
+    async with connected(server) as peer:
         assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
-    assert "'ci' expires in 48 h" in node.registry.status().problems[0].message
+    assert "'ci' expires in 48 h" in server.registry.status().problems[0].message
     assert "'ci'" not in (await server.request("/api/v1/status", headers=pay)).text
     assert "waypost_tokens_ending 1" in (await server.request("/metrics", headers=pay)).text
 
 
-async def test_certificate_is_signed_only_for_the_own_token(node: Server, server: Mounted) -> None:
-    pay, orders = await allow(node, "pay"), await allow(node, "orders")
+async def test_certificate_is_signed_only_for_the_own_token(server: LocalServer) -> None:
+    pay, orders = await allow(server, "pay"), await allow(server, "orders")
     request = signing_request(generate_key(), sha256_of(orders))
 
     assert b"BEGIN CERTIFICATE" in await read_certificate(
-        connection_string_for(node, orders), request
+        connection_string_for(server, orders), request
     )
     with pytest.raises(Invalid):
-        await read_certificate(connection_string_for(node, pay), request)
+        await read_certificate(connection_string_for(server, pay), request)
     with pytest.raises(Rejected):
-        await read_certificate(connection_string_for(node), request)
+        await read_certificate(connection_string_for(server), request)
 
 
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
-async def test_ui_proxy_serves_data_only_with_its_one_time_key(
-    node: Server, server: Mounted
-) -> None:
-    token = await allow(node, "orders")
-    async with connected(node, token) as peer:
+async def test_ui_proxy_serves_data_only_with_its_one_time_key(server: LocalServer) -> None:
+    token = await allow(server, "orders")
+    async with connected(server, token) as peer:
         await peer.register("orders", "o-1")
-    page = PageServer(0, await asyncio.to_thread(RegistryHttp, connection_string_for(node, token)))
+    page = PageServer(
+        0, await asyncio.to_thread(RegistryHttp, connection_string_for(server, token))
+    )
     threading.Thread(target=page.serve_forever, args=[0.01]).start()
     url, _mark, code = page.link.partition("#code=")
     try:
@@ -219,9 +212,9 @@ async def test_ui_proxy_serves_data_only_with_its_one_time_key(
 
 
 async def test_connection_follows_token_and_identity_changes(
-    server: Mounted,
+    server: LocalServer,
 ) -> None:
-    web, db = await allow(server.server, "web"), await allow(server.server, "db")
+    web, db = await allow(server, "web"), await allow(server, "db")
 
     async def register(token: str, status: int) -> None:
         body = {"host": "127.0.0.1", "port": 9}
@@ -235,5 +228,5 @@ async def test_connection_follows_token_and_identity_changes(
     await register(web, 200)
     await register("", 401)
     await register(web, 200)
-    await administer(server.server, "revoke", "web")
+    await administer(server, "revoke", "web")
     await register(web, 401)

@@ -11,16 +11,15 @@ import pytest
 
 from tests.support.nacos_peer import UNARY, framed, payload
 from tests.support.nacos_peer import Peer as NacosPeer
+from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from tests.unit.server.api.mounted import Mounted, mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import PutKey
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.host_port import split_host_port
 from waypost._server.api.http_server import connection
 from waypost._server.api.xds import server as xds
-from waypost._server.app import Server
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
 from waypost.model._limits import HEADER_FIELDS_MAX
@@ -71,22 +70,22 @@ async def first_line(streams: list[Stream]) -> bytes:
     ids=["unfinished", "finished", "trailer"],
 )
 async def test_too_many_headers_get_431(send: Send, request_bytes: bytes) -> None:
-    async with mounted() as server:
-        assert b" 431 " in await first_line([await send(server.server.http_address, request_bytes)])
+    async with running_server() as server:
+        assert b" 431 " in await first_line([await send(server.http_address, request_bytes)])
 
 
 async def test_slow_head_gets_408(send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "HEAD_TIMEOUT_S", 0.01)
-    async with mounted() as server:
-        assert b" 408 " in await first_line([await send(server.server.http_address, GET)])
+    async with running_server() as server:
+        assert b" 408 " in await first_line([await send(server.http_address, GET)])
 
 
-async def test_trailers_are_not_headers(node: Server, send: Send) -> None:
-    token = await allow(node, "pay", keys=("*",))
+async def test_trailers_are_not_headers(server: LocalServer, send: Send) -> None:
+    token = await allow(server, "pay", keys=("*",))
     head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     body = b"1\r\nx\r\n0\r\nAuthorization: Bearer %b\r\n\r\n" % token.encode()
 
-    assert b" 200 " not in await first_line([await send(node.http_address, head + body)])
+    assert b" 200 " not in await first_line([await send(server.http_address, head + body)])
 
 
 @pytest.mark.parametrize(
@@ -103,21 +102,24 @@ async def test_http_requests_count_for_their_sender(
     send: Send, monkeypatch: pytest.MonkeyPatch, request_bytes: bytes
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
-    async with mounted() as server:
+    async with running_server() as server:
         await server.registry.write([PutKey("a", b"")])
-        streams = [await send(server.server.http_address, request_bytes) for _ in range(5)]
+        streams = [await send(server.http_address, request_bytes) for _ in range(5)]
 
         assert b" 429 " in await first_line(streams)
         await server.request("/healthz")
 
 
 async def test_slow_uploads_do_not_count_for_another_identity(
-    node: Server, server: Mounted, send: Send, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
-    pay, orders = await allow(node, "pay", keys=("*",)), await allow(node, "orders", keys=("*",))
+    pay, orders = (
+        await allow(server, "pay", keys=("*",)),
+        await allow(server, "orders", keys=("*",)),
+    )
     head = b"PUT /v1/kv/a HTTP/1.1\r\nAuthorization: Bearer %b\r\nContent-Length: 60001\r\n\r\n"
-    streams = [await send(node.http_address, head % pay.encode() + bytes(60_000)) for _ in "ab"]
+    streams = [await send(server.http_address, head % pay.encode() + bytes(60_000)) for _ in "ab"]
     assert b" 429 " in await first_line(streams)
 
     await server.request("/v1/kv/b", method="PUT", headers=bearer(orders), content=bytes(60_000))
@@ -127,9 +129,9 @@ async def test_unfinished_dns_queries_count_for_their_sender(
     send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
-    async with mounted(dns_port=0) as server:
+    async with running_server(dns_port=0) as server:
         query = struct.pack("!H", 60_000) + bytes(59_999)
-        streams = [await send(server.server.addresses["dns"], query) for _ in range(2)]
+        streams = [await send(server.addresses["dns"], query) for _ in range(2)]
 
         assert await first_line(streams) == b""
 
@@ -137,10 +139,10 @@ async def test_unfinished_dns_queries_count_for_their_sender(
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
 @pytest.mark.parametrize("protocol", ["http", "https", "native"])
 async def test_stalled_readers_are_disconnected(
-    node: Server, send: Send, monkeypatch: pytest.MonkeyPatch, protocol: str
+    server: LocalServer, send: Send, monkeypatch: pytest.MonkeyPatch, protocol: str
 ) -> None:
-    token, connections = await allow(node, "big"), node.registry.connection_tracker.present
-    async with connected(node, token) as peer:
+    token, connections = await allow(server, "big"), server.registry.connection_tracker.present
+    async with connected(server, token) as peer:
         for number in range(12):
             await peer.register("big", str(number), tags=("x" * 60_000,))
     data = b"GET /api/v1/services/big?health=any HTTP/1.1\r\nAuthorization: Bearer %b\r\n\r\n"
@@ -152,7 +154,7 @@ async def test_stalled_readers_are_disconnected(
         tls = ssl.create_default_context()
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     for _ in range(3):
-        await send(node.addresses[protocol], data, tls)
+        await send(server.addresses[protocol], data, tls)
     await wait_until(
         lambda: sum(each._unread is not None for each in connections) == 3,
         "all three connections have unread responses",
@@ -180,8 +182,8 @@ def test_shared_response_counts_once() -> None:
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=3_000)}])
-async def test_watch_names_count_in_bytes(node: Server) -> None:
-    async with connected(node, await allow(node, "pay")) as peer:
+async def test_watch_names_count_in_bytes(server: LocalServer) -> None:
+    async with connected(server, await allow(server, "pay")) as peer:
         first = peer.request(wire.WATCH, wire.Watch("a" * 2_000))
         await peer.receive(wire.SNAPSHOT, first)
 
@@ -192,8 +194,8 @@ async def test_watch_names_count_in_bytes(node: Server) -> None:
 
 
 async def test_nacos_subscriptions_count_in_bytes() -> None:
-    async with mounted(limits=Limits(bytes=4_000)) as server:
-        peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    async with running_server(limits=Limits(bytes=4_000)) as server:
+        peer = await NacosPeer.connect(server.addresses["nacos"])
         with contextlib.closing(peer.transport):
             for code, cluster in ((0, "a"), (503, "b")):
                 fields = {"serviceName": "orders", "clusters": cluster * 1_000}
@@ -201,10 +203,10 @@ async def test_nacos_subscriptions_count_in_bytes() -> None:
 
 
 async def test_locked_keys_are_limited_per_minute(
-    node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LOCKED_BYTES_PER_MINUTE", 1_000)
-    headers = bearer(await allow(node, "pay", keys=("*",)))
+    headers = bearer(await allow(server, "pay", keys=("*",)))
     session = await server.request("/v1/session/create", method="PUT", headers=headers)
     acquire = {"acquire": session.json()["ID"]}
 
@@ -217,8 +219,8 @@ async def test_locked_keys_are_limited_per_minute(
 async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
     monkeypatch.setattr(unread, "STALLED_NS", 0)
-    async with mounted() as server, contextlib.AsyncExitStack() as stack:
-        peers = [await NacosPeer.connect(server.server.addresses["nacos"]) for _ in range(2)]
+    async with running_server() as server, contextlib.AsyncExitStack() as stack:
+        peers = [await NacosPeer.connect(server.addresses["nacos"]) for _ in range(2)]
         await peers[0].request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
         for peer in peers:
             stack.callback(peer.transport.abort)
@@ -227,14 +229,14 @@ async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.Monkey
             peer.send(peer.open(UNARY), query, ends=True)
 
         await wait_until(
-            lambda: len(server.server.registry.connection_tracker.present) == 1,
+            lambda: len(server.registry.connection_tracker.present) == 1,
             "only one connection remains",
         )
 
 
 async def test_large_xds_response_waits_for_room() -> None:
-    async with mounted() as server:
-        client_info = server.server.registry.connection_tracker.enter("xds", "127.0.0.1")
+    async with running_server() as server:
+        client_info = server.registry.connection_tracker.enter("xds", "127.0.0.1")
         second = xds._room_for(unread.UNREAD_BYTES_MAX, client_info)
         async with xds._room_for(unread.UNREAD_BYTES_MAX, client_info):
             entering = asyncio.ensure_future(second.__aenter__())

@@ -8,12 +8,11 @@ import httpx2
 import pytest
 
 from tests.support.native_peer import refusal
+from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from tests.unit.server.api.mounted import Mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
-from waypost._server.app import Server
 from waypost._server.catalog import history
 from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
 from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
@@ -25,16 +24,16 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 INSTANCE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
 
-async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
+async def put(server: LocalServer, token: str, path: str, **body: object) -> httpx2.Response:
     service, _, instance = path.partition("/")
     url = f"/api/v1/services/{service}/instances/{instance}"
     return await server.client.put(url, headers=bearer(token), json=INSTANCE | body)
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
-async def test_instance_limit_applies_to_every_api(node: Server, server: Mounted) -> None:
-    pay, orders = await allow(node, "pay"), await allow(node, "orders")
-    async with connected(node, pay) as peer:
+async def test_instance_limit_applies_to_every_api(server: LocalServer) -> None:
+    pay, orders = await allow(server, "pay"), await allow(server, "orders")
+    async with connected(server, pay) as peer:
         await peer.register("pay", "1")
         assert (await put(server, pay, "pay/2")).is_success
 
@@ -66,8 +65,8 @@ async def test_instance_limit_applies_to_every_api(node: Server, server: Mounted
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000)}])
-async def test_memory_stops_at_the_limit(node: Server, server: Mounted) -> None:
-    pay = await allow(node, "pay", keys=("pay/",))
+async def test_memory_stops_at_the_limit(server: LocalServer) -> None:
+    pay = await allow(server, "pay", keys=("pay/",))
     meta = {str(n): "x" * 500 for n in range(60)}
 
     large = [(await put(server, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
@@ -78,33 +77,33 @@ async def test_memory_stops_at_the_limit(node: Server, server: Mounted) -> None:
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(checks=100)}])
-async def test_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
-    ddos = await allow(node, "ddos")
+async def test_probes_stop_at_the_limit(server: LocalServer) -> None:
+    ddos = await allow(server, "ddos")
     checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
 
     probed = [(await put(server, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
 
     assert probed == [True, True, False, False]
-    assert node.node.catalog.checks.count == 80
+    assert server.node.catalog.checks.count == 80
 
 
 async def test_changing_large_instance_does_not_fill_the_history(
-    node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "BYTES_MAX", 1 << 20)
-    async with connected(node, await allow(node, "pay")) as peer:
+    async with connected(server, await allow(server, "pay")) as peer:
         for number in range(50):
             await peer.register("pay", "1", tags=(str(number).ljust(60_000, "x"),))
 
-    assert len(node.node.catalog.history) == history.BYTES_MAX // 60_000
+    assert len(server.node.catalog.history) == history.BYTES_MAX // 60_000
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])
-async def test_connections_and_watches_count_per_identity(node: Server, server: Mounted) -> None:
-    pay, orders = await allow(node, "pay"), await allow(node, "orders")
-    async with connected(node, pay) as one, connected(node, pay) as two:
+async def test_connections_and_watches_count_per_identity(server: LocalServer) -> None:
+    pay, orders = await allow(server, "pay"), await allow(server, "orders")
+    async with connected(server, pay) as one, connected(server, pay) as two:
         with pytest.raises(Overloaded, match="--limit connections=N"):
-            async with connected(node, pay):
+            async with connected(server, pay):
                 pass
         assert "--limit connections=N" in (await put(server, pay, "pay/1")).text
         assert (await put(server, orders, "orders/1")).is_success
@@ -112,31 +111,31 @@ async def test_connections_and_watches_count_per_identity(node: Server, server: 
         await one.receive(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
         assert "watches" in (await two.fault(two.request(wire.WATCH, wire.Watch("orders")))).message
     await wait_until(
-        lambda: not node.node.clients.connections, "the node has closed the connections"
+        lambda: not server.node.clients.connections, "the node has closed the connections"
     )
-    async with connected(node, pay) as again:
+    async with connected(server, pay) as again:
         await again.receive(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
-async def test_idle_anonymous_connections_count_per_address(node: Server, server: Mounted) -> None:
-    host, port = node.http_address.split(":")
+async def test_idle_anonymous_connections_count_per_address(server: LocalServer) -> None:
+    host, port = server.http_address.split(":")
     idle = [
         await asyncio.open_connection(host, int(port), local_addr=("127.0.0.9", 0))
         for _ in range(3)
     ]
 
     assert b" 429 " in await idle[2][0].readline()
-    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+    assert (await put(server, await allow(server, "orders"), "orders/1")).is_success
     for _reader, writer in idle:
         writer.close()
 
 
-async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted) -> None:
-    pay, size = await allow(node, "pay"), REQUEST_BYTES_MAX
+async def test_unfinished_frames_stop_at_the_limit(server: LocalServer) -> None:
+    pay, size = await allow(server, "pay"), REQUEST_BYTES_MAX
     async with contextlib.AsyncExitStack() as stack:
         count = UNFINISHED_BYTES_MAX // size + 1
-        peers = [await stack.enter_async_context(connected(node, pay)) for _ in range(count)]
+        peers = [await stack.enter_async_context(connected(server, pay)) for _ in range(count)]
         for peer in peers:
             peer.raw(struct.pack(">IBI", size, wire.WRITE, 9), bytes(size - 100))
 
@@ -145,18 +144,18 @@ async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted
         for task in others:
             task.cancel()
         assert "unfinished" in done.pop().result().message
-        assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+        assert (await put(server, await allow(server, "orders"), "orders/1")).is_success
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(writes=1)}])
-async def test_rate_limited_writer_gets_retry_after(node: Server, server: Mounted) -> None:
-    pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
-    async with connected(node, pay) as peer:
+async def test_rate_limited_writer_gets_retry_after(server: LocalServer) -> None:
+    pay, many = await allow(server, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
+    async with connected(server, pay) as peer:
         await peer.write(*many)
 
         assert (await peer.fault(peer.request(wire.WRITE, many))).retry_after > 10
     assert int((await put(server, pay, "pay/1")).headers["retry-after"]) > 10
-    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
+    assert (await put(server, await allow(server, "orders"), "orders/1")).is_success
 
 
 def test_write_rate_is_the_limit_for_every_write_size() -> None:

@@ -8,8 +8,8 @@ import pytest
 from dnslib import DNSRecord
 
 from tests.support.dns_client import DnsClient
+from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
-from tests.unit.server.api.mounted import Mounted
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
 from waypost._server.catalog.snapshot_format import dump, load
@@ -28,13 +28,13 @@ def server_options() -> dict[str, Any]:
 class Tenant:
     """An identity that uses the Consul API on the node ``m1``."""
 
-    def __init__(self, server: Mounted, token: str) -> None:
+    def __init__(self, server: LocalServer, token: str) -> None:
         self._server = server
         self.token = token
 
     @classmethod
-    async def create(cls, server: Mounted, name: str, **grants: Any) -> "Tenant":
-        return cls(server, await allow(server.server, name, **{"keys": (f"{name}/",)} | grants))
+    async def create(cls, server: LocalServer, name: str, **grants: Any) -> "Tenant":
+        return cls(server, await allow(server, name, **{"keys": (f"{name}/",)} | grants))
 
     async def put(self, path: str, body: object = None, status: int = 200) -> httpx2.Response:
         headers = bearer(self.token) | {"x-waypost-node": "m1"}
@@ -51,7 +51,7 @@ class Tenant:
         return [check["Status"] for check in await self.get(f"/v1/health/checks/{service}")]
 
 
-async def test_first_service_does_not_block_the_ids_of_another(server: Mounted) -> None:
+async def test_first_service_does_not_block_the_ids_of_another(server: LocalServer) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
     await billing.register(BILLING, Check=BEAT)
@@ -78,7 +78,7 @@ async def test_first_service_does_not_block_the_ids_of_another(server: Mounted) 
 
 @pytest.mark.parametrize("target", [{"ServiceID": "web"}, {}], ids=["service", "node"])
 async def test_catalog_writes_affect_only_the_own_service(
-    server: Mounted, target: dict[str, str]
+    server: LocalServer, target: dict[str, str]
 ) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
@@ -94,7 +94,7 @@ async def test_catalog_writes_affect_only_the_own_service(
     assert await orders.statuses("billing") == ["passing"]
 
 
-async def test_later_service_does_not_change_the_node_address(server: Mounted) -> None:
+async def test_later_service_does_not_change_the_node_address(server: LocalServer) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
     await orders.register(ORDERS)
@@ -107,21 +107,21 @@ async def test_later_service_does_not_change_the_node_address(server: Mounted) -
     nodes = {node["Node"]: node["Address"] for node in await billing.get("/v1/catalog/nodes")}
     assert nodes["m1"] == "127.1.0.1"
     assert (await billing.get("/v1/catalog/node/m1"))["Node"]["Address"] == "127.1.0.1"
-    reply: DNSRecord = await DnsClient(server.server).query("m1.node.waypost")
+    reply: DNSRecord = await DnsClient(server).query("m1.node.waypost")
     assert [str(record.rdata) for record in reply.rr] == ["127.1.0.1"]
-    restored = load(dump(server.server.node.catalog))
+    restored = load(dump(server.node.catalog))
     assert [restored.nodes.rank("m1", name) for name in ("orders", "billing")] == [0, 1]
 
 
-async def test_order_of_arrival_is_freed_with_the_node(server: Mounted) -> None:
+async def test_order_of_arrival_is_freed_with_the_node(server: LocalServer) -> None:
     orders = await Tenant.create(server, "orders")
     await orders.register(ORDERS)
     await orders.put("/v1/agent/service/deregister/web")
 
-    assert not server.server.node.catalog.nodes.arrivals
+    assert not server.node.catalog.nodes.arrivals
 
 
-async def test_lock_session_depends_only_on_its_own_check(server: Mounted) -> None:
+async def test_lock_session_depends_only_on_its_own_check(server: LocalServer) -> None:
     orders = await Tenant.create(server, "orders")
     billing = await Tenant.create(server, "billing")
     await billing.register(BILLING, Check=BEAT)
@@ -138,7 +138,7 @@ async def test_lock_session_depends_only_on_its_own_check(server: Mounted) -> No
     assert await orders.get("/v1/session/list") == []
 
 
-async def test_health_of_a_hidden_service_cannot_be_inferred(server: Mounted) -> None:
+async def test_health_of_a_hidden_service_cannot_be_inferred(server: LocalServer) -> None:
     orders = await Tenant.create(server, "orders")
     await orders.register(ORDERS, Check=BEAT | {"Status": "passing"})
     pay = await Tenant.create(server, "pay", resolve=())
@@ -153,14 +153,14 @@ async def test_health_of_a_hidden_service_cannot_be_inferred(server: Mounted) ->
     assert "does not exist" in refusal.text
 
 
-async def test_node_checks_need_the_operate_grant(server: Mounted) -> None:
+async def test_node_checks_need_the_operate_grant(server: LocalServer) -> None:
     admin = await Tenant.create(server, "ann", admin=True)
     check = {"Name": "disk", "HTTP": "http://127.0.0.1:1/hunter2", "Interval": "1h"}
     await admin.put("/v1/agent/check/register", check | {"TLSServerName": "hunter2"})
     deployer = await Tenant.create(server, "deployer", register=("*",))
     await deployer.register(BILLING)
 
-    async with connected(server.server, deployer.token) as peer:
+    async with connected(server, deployer.token) as peer:
         checked = await peer.receive(wire.CHECKED, peer.request(wire.CHECKS, "billing"))
 
     for text in (checked.decode("latin-1"), json.dumps(await deployer.get("/v1/health/node/m1"))):
@@ -170,7 +170,7 @@ async def test_node_checks_need_the_operate_grant(server: Mounted) -> None:
 
 @pytest.mark.parametrize("address", ["orders.team-a", "order\u017f.team-a"])
 async def test_dns_order_alias_needs_a_grant_for_the_namespace(
-    server: Mounted, address: str
+    server: LocalServer, address: str
 ) -> None:
     prefixed = await Tenant.create(server, "prefixed", register=("order*",))
     body = {"host": "127.6.6.6", "port": 1, "meta": {"eureka.vipAddress": address}}
@@ -178,10 +178,10 @@ async def test_dns_order_alias_needs_a_grant_for_the_namespace(
     await prefixed.put("/api/v1/services/order-x/instances/x", body, 403)
 
 
-async def test_highest_requested_incarnation_is_replaced(server: Mounted) -> None:
+async def test_highest_requested_incarnation_is_replaced(server: LocalServer) -> None:
     billing = await Tenant.create(server, "billing")
-    async with connected(server.server, billing.token) as peer:
+    async with connected(server, billing.token) as peer:
         await peer.write(Register(Instance("billing", "b", "127.6.6.6", 1, incarnation=2**53 - 1)))
 
-    (record,) = server.server.node.catalog.records("billing")
+    (record,) = server.node.catalog.records("billing")
     assert record.instance.incarnation < 100
