@@ -1,16 +1,15 @@
 """Send requests generated from ``/openapi.json``, and check the responses against it."""
 
-import asyncio
-import threading
 from collections.abc import Iterator
-from typing import Any, NoReturn
+from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import hypothesis
 import msgspec
 import pytest
 import schemathesis
 
-from tests.unit.server.api.rest.world import opened
+from tests.support.nodes import server_in_thread
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost._server.transport.dialer import Dialer, NotDialled
@@ -71,37 +70,13 @@ def map_body(context: schemathesis.HookContext, body: object) -> object:
             return body
 
 
-class OfflineDialer(Dialer):
-    """Keeps the node from looking up or connecting to the generated hosts."""
-
-    async def load_names(self, host: str, registered_from: str) -> None:
-        pass
-
-    async def dial(self, host: str, registered_from: str, talk: object) -> NoReturn:
-        raise NotDialled("Connections are disabled in this test.")
-
-
 @pytest.fixture(scope="module")
 def base_url() -> Iterator[str]:
     """Run the server in its own thread, because Schemathesis makes blocking requests."""
-    started = threading.Event()
-    found: list[str] = []
-    loop = asyncio.new_event_loop()
-    stopping = asyncio.Event()
-
-    async def serve() -> None:
-        async with opened(dialer=OfflineDialer()) as world:
-            found.append(f"http://{world.host}:{world.port}")
-            started.set()
-            await stopping.wait()
-
-    thread = threading.Thread(target=lambda: loop.run_until_complete(serve()))
-    thread.start()
-    assert started.wait(10)
-    yield found[0]
-    loop.call_soon_threadsafe(stopping.set)
-    thread.join()
-    loop.close()
+    # The node must not look up or connect to the generated hosts.
+    offline = AsyncMock(side_effect=NotDialled("Connections are disabled in this test."))
+    with patch.multiple(Dialer, load_names=AsyncMock(), dial=offline), server_in_thread() as thread:
+        yield f"http://{thread.server.http_address}"
 
 
 @SCHEMA.parametrize()

@@ -13,11 +13,11 @@ from typing import Any
 import redis
 import rq
 
+from tests.support.nodes import running_server
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from tests.unit.server.api.mounted import mounted
 
 PAGE = (ROOT / "docs/how-to/jobs-and-functions.md").read_text()
 
@@ -48,12 +48,12 @@ async def test_jobs_are_counted_and_survive_an_outage(tmp_path: Path) -> None:
         output = start("redis-server --port 6379 --bind 127.0.0.1").stdout or ()
         assert await asyncio.to_thread(any, (b"Ready to accept" in line for line in output))
         queue = rq.Queue(connection=stack.enter_context(redis.Redis("127.0.0.1", port)))
-        async with mounted() as node:
+        async with running_server() as node:
             await node.register("mailer", "m", host="127.0.0.1", port=mailer.ports[0])
-            address = str(node.server.native_address)
+            address = str(node.native_address)
             command = re.findall(r"^rq worker.*", PAGE, re.MULTILINE)[0]
             start(command, WAYPOST=address, XDG_CACHE_HOME=str(tmp_path))
-            store = node.server.features.traffic.store
+            store = node.features.traffic.store
 
             assert [await run("send_receipt", order) for order in range(3)] == [200] * 3
             assert list(tmp_path.glob("waypost/*.msgpack"))

@@ -10,7 +10,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from tests.support.native_harness import native_harness
-from tests.unit.server.api.mounted import mounted
+from tests.support.nodes import running_server
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Command,
@@ -94,7 +94,7 @@ def test_every_field_has_a_limit(struct: type[msgspec.Struct]) -> None:
 
 
 async def test_oversized_commands_are_not_proposed() -> None:
-    async with mounted() as server:
+    async with running_server() as server:
         for command in chain.from_iterable(map(oversized, inspect.multi_type_info(COMMANDS))):
             with pytest.raises(Invalid):
                 await server.registry.write([command])
