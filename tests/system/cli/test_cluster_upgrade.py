@@ -11,7 +11,7 @@ from waypost._protocol.versions import NEWEST, Build
 
 
 @pytest.mark.parametrize("other", ["new", "old"])
-def test_upgrade_is_complete_only_if_all_nodes_run_the_same_build(
+def test_upgrade_is_complete_only_with_one_build(
     monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
     builds = {"a": Build("new", NEWEST), "b": Build(other, NEWEST)}

@@ -26,6 +26,23 @@ async def write_cache(directory: Path, *services: str, registry: str = "r:1") ->
     await cache.close()
 
 
+async def test_file_of_an_unreleased_build_is_ignored(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Commit be2815c5 wrote this file."""
+    file = tmp_path / "2836906494b1587e3e1e316975cd5af5.msgpack"
+    file.write_bytes(
+        bytes.fromhex(
+            "9b01af3132372e302e302e313a3236303035a66f7264657273b035623366363830653063633734643534"
+            "cf000001a2b6d4cf7e91979da66f7264657273a36f2d31a93132372e302e302e31cd2329c0a0a0908080"
+            "02a0a0a770617373696e67cf000001a2b6d4ca65a0c2a00202c400c0c2c404ad04969a"
+        )
+    )
+
+    assert ServiceCache(tmp_path, "127.0.0.1:26005").recall("orders") is None
+    assert not caplog.records
+
+
 async def test_cache_written_by_one_process_is_read_by_another(tmp_path: Path) -> None:
     await write_cache(tmp_path / "made", "orders")
 

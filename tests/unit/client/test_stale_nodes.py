@@ -1,12 +1,12 @@
 """A client never replaces its view or its caches with an older or undated state."""
 
-import asyncio
 import os
 import time
 from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from tests.unit.client.scripted import Peer, ScriptedNode, scripted
 from waypost._client.connect import connect
@@ -78,7 +78,7 @@ def cached_port(directory: Path, registry: str) -> int | None:
         ("c2", 1, 0, 2),
     ],
 )
-async def test_new_consumer_uses_and_keeps_the_newer_of_cache_and_node(
+async def test_consumer_keeps_the_newer_of_cache_and_node(
     tmp_path: Path, watches: bool, cluster: str, revision: int, age_ms: int, port: int
 ) -> None:
     async with scripted() as node:
@@ -107,7 +107,7 @@ async def test_view_waits_until_a_stale_node_is_current(cluster: str, revision: 
             assert (await anext(watch)).record.instance.port == 3
 
 
-async def test_view_from_a_node_without_a_quorum_is_not_reported_as_current() -> None:
+async def test_view_from_a_node_without_a_quorum_reports_its_age() -> None:
     async with scripted() as node:
         serve(node, "c1", 10, port=1, age_ms=60_000)
         async with connect(str(node.address), cache_dir=None) as registry:
@@ -116,8 +116,7 @@ async def test_view_from_a_node_without_a_quorum_is_not_reported_as_current() ->
             assert watch.age >= 59
 
             serve(node, "c1", 10, port=1)
-            while watch.age >= 59:
-                await asyncio.sleep(0.01)
+            await wait_until(lambda: watch.age < 59, "the view is current")
 
 
 async def write(directory: Path, revision: int) -> None:

@@ -1,3 +1,5 @@
+"""Parsing of the node addresses that a client is given."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,16 +21,16 @@ from waypost.errors import Invalid
         ("[fe80::1%eth0]:1", [Address("fe80::1%eth0", 1)]),
     ],
 )
-def test_an_address_means_what_it_says(text: str, addresses: list[Address]) -> None:
+def test_addresses_are_parsed(text: str, addresses: list[Address]) -> None:
     assert parse_addresses(text) == tuple(addresses)
 
 
-def test_an_address_that_is_given_twice_counts_once() -> None:
+def test_duplicate_address_is_dropped() -> None:
     assert parse_addresses("a:1,b:1,a:1") == (Address("a", 1), Address("b", 1))
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
         ("", "contains no host"),
         ("waypost://", "contains no host"),
@@ -55,15 +57,15 @@ def test_an_address_that_is_given_twice_counts_once() -> None:
         (",".join(f"h{n}" for n in range(ADDRESSES_MAX + 1)), "the limit is 64"),
     ],
 )
-def test_an_address_that_is_none_is_refused_with_a_remedy(text: str, complaint: str) -> None:
-    with pytest.raises(Invalid, match=complaint) as caught:
+def test_malformed_address_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(Invalid, match=message) as caught:
         parse_addresses(text)
 
     assert caught.value.field == "address"
 
 
 @given(st.text(max_size=40))
-def test_no_text_raises_anything_but_invalid(text: str) -> None:
+def test_arbitrary_text_raises_only_invalid(text: str) -> None:
     try:
         addresses = parse_addresses(text)
     except Invalid:
@@ -84,5 +86,5 @@ def test_no_text_raises_anything_but_invalid(text: str) -> None:
         unique=True,
     )
 )
-def test_an_address_is_written_as_it_is_read(addresses: list[Address]) -> None:
+def test_addresses_round_trip(addresses: list[Address]) -> None:
     assert parse_addresses("waypost://" + ",".join(map(str, addresses))) == tuple(addresses)

@@ -17,9 +17,7 @@ FINGERPRINT = "f00d" * 8
 @pytest.mark.parametrize("scheme", ["", "waypost://"])
 @pytest.mark.parametrize("token", ["", TOKEN])
 @pytest.mark.parametrize("fingerprint", ["", FINGERPRINT])
-def test_a_connection_string_has_what_was_written_into_it(
-    scheme: str, token: str, fingerprint: str
-) -> None:
+def test_connection_string_is_parsed(scheme: str, token: str, fingerprint: str) -> None:
     text = f"{scheme}{token}{token and '@'}a:1,b:2{fingerprint and '#'}{fingerprint}"
 
     found = parse_connection_string(text)
@@ -29,7 +27,7 @@ def test_a_connection_string_has_what_was_written_into_it(
     assert found.present().token == token
 
 
-def test_a_token_in_a_file_is_read_again_for_each_connection(tmp_path: Path) -> None:
+def test_token_file_is_read_for_each_connection(tmp_path: Path) -> None:
     file = tmp_path / "waypost"
     file.write_text(f"WAYPOST={TOKEN}@a:1\n")
     found = parse_connection_string(f"@{file}")
@@ -55,7 +53,7 @@ def test_a_token_in_a_file_is_read_again_for_each_connection(tmp_path: Path) -> 
         f"{TOKEN}@a#f00d",
     ],
 )
-def test_no_error_shows_a_token(text: str) -> None:
+def test_errors_omit_the_token(text: str) -> None:
     with pytest.raises(WaypostError) as caught:
         parse_connection_string(text)
 
@@ -69,12 +67,12 @@ def test_printed_connection_string_omits_the_token() -> None:
     assert TOKEN not in repr(parse_connection_string(text))
 
 
-def test_a_missing_file_is_refused_with_what_belongs_there(tmp_path: Path) -> None:
+def test_missing_file_error_names_the_fix(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match="printed by 'waypost allow'"):
         parse_connection_string(f"@{tmp_path / 'none'}")
 
 
 @pytest.mark.parametrize("cut", ["", FINGERPRINT[:-1], FINGERPRINT + "0", "x" * 32])
-def test_a_fingerprint_that_was_not_copied_whole_is_refused(cut: str) -> None:
+def test_malformed_fingerprint_is_rejected(cut: str) -> None:
     with pytest.raises(Invalid, match="Copy the entire connection string"):
         parse_connection_string(f"{TOKEN}@a:1#{cut}")

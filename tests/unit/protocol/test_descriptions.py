@@ -42,7 +42,7 @@ def test_server_json_is_stored_unchanged(fields: dict[str, Any]) -> None:
     assert description_of(instance_with(BASE | fields), "mcp") == BASE | fields
 
 
-def test_compressed_description_is_valid_for_an_older_node() -> None:
+def test_compressed_description_is_valid_without_unpacking() -> None:
     stored = "".join(instance_with(BASE | {"title": "Tools", "x": "x" * 50_000}).meta.values())
 
     assert read_description("mcp", stored).title == "Tools"

@@ -103,8 +103,8 @@ async def test_oversized_commands_are_not_proposed() -> None:
 
 
 async def test_native_api_rejects_oversized_writes_and_queries() -> None:
-    async with native_harness() as world:
-        peer = await world.connect()
+    async with native_harness() as harness:
+        peer = await harness.connect()
         requests = [
             (wire.WRITE, [DropCheck("a", "a", "", "x" * 5_000)], "check_id"),
             (wire.WRITE, [Deregister("x" * 5_000, "a")], "service"),

@@ -13,7 +13,7 @@ frames = st.lists(
 
 
 @given(frames, st.lists(st.integers(1, 50), min_size=1))
-def test_frames_come_out_as_they_went_in_whatever_the_chunks(
+def test_frames_round_trip_under_any_chunking(
     sent: list[tuple[int, int, bytes]], sizes: list[int]
 ) -> None:
     stream = b"".join(encode_frame(*frame) for frame in sent)
@@ -30,20 +30,20 @@ def test_frames_come_out_as_they_went_in_whatever_the_chunks(
     assert received == sent
 
 
-def test_a_frame_over_the_limit_is_refused_before_its_body_arrives() -> None:
+def test_oversized_frame_is_rejected_from_its_header() -> None:
     reader = FrameReader(100)
 
     with pytest.raises(ProtocolViolation, match="outside the range of 5 to 100"):
         reader.feed(encode_frame(1, 1, bytes(200))[:9])
 
 
-def test_a_length_too_short_to_be_a_frame_is_refused() -> None:
+def test_too_short_length_is_rejected() -> None:
     with pytest.raises(ProtocolViolation, match="outside"):
         FrameReader(100).feed(b"\x00\x00\x00\x04" + bytes(20))
 
 
 @given(st.lists(st.binary(max_size=64), max_size=50))
-def test_no_input_raises_anything_but_a_protocol_violation(chunks: list[bytes]) -> None:
+def test_arbitrary_input_raises_only_protocol_violation(chunks: list[bytes]) -> None:
     reader = FrameReader(1000)
     try:
         for chunk in chunks:
@@ -52,7 +52,7 @@ def test_no_input_raises_anything_but_a_protocol_violation(chunks: list[bytes]) 
         pass
 
 
-def test_a_large_frame_in_small_chunks_takes_linear_time() -> None:
+def test_large_frame_is_assembled_from_small_chunks() -> None:
     body = bytes(8 << 20)
     stream = encode_frame(7, 9, body)
     reader = FrameReader(16 << 20)

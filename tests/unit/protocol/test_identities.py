@@ -11,9 +11,7 @@ seeds = st.binary(min_size=32, max_size=32)
 
 
 @given(seeds, seeds)
-def test_a_token_is_letters_and_digits_and_another_for_other_random_bits(
-    a: bytes, b: bytes
-) -> None:
+def test_tokens_are_alphanumeric_and_unique(a: bytes, b: bytes) -> None:
     token = token_of(a)
 
     validate_token(token)
@@ -23,7 +21,7 @@ def test_a_token_is_letters_and_digits_and_another_for_other_random_bits(
 
 
 @given(seeds, st.integers(4, 52), st.sampled_from("0aZ"))
-def test_a_token_that_was_cut_or_mistyped_is_noticed(seed: bytes, at: int, letter: str) -> None:
+def test_truncated_or_mistyped_token_is_rejected(seed: bytes, at: int, letter: str) -> None:
     token = token_of(seed)
     mistyped = token[:at] + letter + token[at + 1 :]
 
@@ -39,14 +37,14 @@ def test_a_token_that_was_cut_or_mistyped_is_noticed(seed: bytes, at: int, lette
         "d1b191d6-7fc7-4f6c-95b4-8fbcc368adca",
     ],
 )
-def test_a_users_own_token_may_be_random_digits(token: str) -> None:
+def test_random_hex_token_is_accepted(token: str) -> None:
     validate_token(token)
 
 
 @pytest.mark.parametrize(
     "token", ["", "hunter2", "correct-horse-battery-staple-and-more", "0" * 64]
 )
-def test_guessable_token_is_rejected_with_a_command_to_generate_one(
+def test_guessable_token_is_rejected_with_a_fix(
     token: str,
 ) -> None:
     with pytest.raises(Invalid, match="openssl rand -hex 32") as caught:
@@ -55,7 +53,7 @@ def test_guessable_token_is_rejected_with_a_command_to_generate_one(
     assert not token or token not in caught.value.message
 
 
-def test_services_in_grants_are_named_as_the_catalog_names_them() -> None:
+def test_service_names_in_grants_are_normalized() -> None:
     grants = validate_grants(Grants(register=("Orders", "orders", "pay.team-a"), resolve=("Te*",)))
 
     assert grants == Grants(register=("orders", "team-a/pay"), resolve=("te*",))

@@ -24,7 +24,7 @@ def test_truncated_certificate_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80])
-def test_change_to_any_signed_byte_or_to_the_signature_is_rejected(mask: int) -> None:
+def test_altered_certificate_is_rejected(mask: int) -> None:
     for part in (CERTIFICATE.tbs_certificate_bytes, CERTIFICATE.signature):
         start = GENUINE.index(part)
         for position in range(start, start + len(part)):

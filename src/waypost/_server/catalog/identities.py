@@ -140,16 +140,16 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     catalog.origins.drop_outcomes(name)
     _changed(catalog)
     before = catalog.services.instance_count
-    things = catalog.owners.release_all(name)
-    for kind, thing_id in things:
+    resources = catalog.owners.release_all(name)
+    for kind, resource_id in resources:
         if kind == LOCK_SESSION:
-            close_lock_session(catalog, CloseLockSession(thing_id))
+            close_lock_session(catalog, CloseLockSession(resource_id))
         elif service := catalog.services.by_name.get(kind):
-            remove(catalog, service, service[thing_id], "its identity was revoked")
+            remove(catalog, service, service[resource_id], "its identity was revoked")
     beginning = session_of(name, "")
     for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
         detach(catalog, Detach(session_id))
-    overrides.drop_unused(catalog, things)
+    overrides.drop_unused(catalog, resources)
     return before - catalog.services.instance_count
 
 

@@ -22,7 +22,7 @@ from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridden
-from waypost._server.catalog.tables.ownership import OVERRIDE, Thing, override_thing
+from waypost._server.catalog.tables.ownership import OVERRIDE, Resource, override_resource
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownInstance
 from waypost.model import InstanceKey, Record
@@ -141,9 +141,9 @@ def expire(catalog: Catalog) -> None:
         _store(catalog, key, NO_VALUES, None)
 
 
-def drop_unused(catalog: Catalog, things: list[Thing]) -> None:
+def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
     """Free a revoked identity's overrides that have no instance, so no instance inherits one."""
-    for kind, name in things:
+    for kind, name in resources:
         service, _, instance_id = name.rpartition("/")
         if kind == OVERRIDE and (service, instance_id) in catalog.overrides.gone:
             _store(catalog, (service, instance_id), NO_VALUES, None)
@@ -158,4 +158,4 @@ def _store(
     else:
         table.layers.pop(key, None)
         table.gone.pop(key, None)
-        catalog.owners.release(override_thing(key))
+        catalog.owners.release(override_resource(key))

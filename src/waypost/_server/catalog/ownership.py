@@ -44,9 +44,9 @@ from waypost._server.catalog.tables.overrides import NO_VALUES
 from waypost._server.catalog.tables.ownership import (
     NODE,
     ROUTING,
+    Resource,
     Share,
-    Thing,
-    override_thing,
+    override_resource,
 )
 from waypost.model import Instance
 from waypost.model._limits import OUTPUT_BYTES_MAX
@@ -83,14 +83,14 @@ def run_as_owner(
     owners, name = catalog.owners, acts_for.name
     if type(command) is Register:
         instance = command.instance
-        thing = instance.service, instance.id
+        resource = instance.service, instance.id
         share = Share(name, 1, 0, _ROW_BYTES + len(_encode(instance)))
-        if owners.owned.get(thing) == share:
+        if owners.owned.get(resource) == share:
             return run(catalog, command)
-        for state in catalog.checks.own(thing):
+        for state in catalog.checks.own(resource):
             share.checks += 1
             share.bytes += _check_bytes(state.check)
-        charges = {thing: share}
+        charges = {resource: share}
     else:
         charges = _charges(catalog, name, command)
     if acts_for.quota is None:
@@ -103,11 +103,11 @@ def run_as_owner(
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
-        for thing, share in charges.items():
+        for resource, share in charges.items():
             # A conditional key write that fails is not reported as a refusal. Update the owner of a
             # key only if the key actually changed.
-            if thing[0] != KEY or _find(catalog, thing) is not keys_before[thing[1]]:
-                owners.put(thing, share)
+            if resource[0] != KEY or _find(catalog, resource) is not keys_before[resource[1]]:
+                owners.put(resource, share)
         for setting in settings:
             _charge_setting(catalog, acts_for, setting)
         if isinstance(command, DropCheck):
@@ -153,34 +153,36 @@ def _charge_setting(
             _recount(catalog, (NODE, state.node), writer)
 
 
-def _recount(catalog: Catalog, thing: Thing, owner: str) -> None:
+def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
     """Measure an instance or a node, and charge it to ``owner`` or else to its current owner."""
-    before = catalog.owners.owned.get(thing)
+    before = catalog.owners.owned.get(resource)
     owner = owner or ("" if before is None else before.owner)
     if not owner:
         return
-    if thing[0] == NODE:
-        checks = [state.check for state in catalog.checks.of_node(thing[1])]
-        size = len(_encode((thing[1], catalog.nodes.entries.get(thing[1]), checks)))
+    if resource[0] == NODE:
+        checks = [state.check for state in catalog.checks.of_node(resource[1])]
+        size = len(_encode((resource[1], catalog.nodes.entries.get(resource[1]), checks)))
         share = Share(owner, 0, len(checks), _ROW_BYTES + size + len(checks) * OUTPUT_BYTES_MAX)
     else:
-        checks = [state.check for state in catalog.checks.own(thing)]
-        share = _charge_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
-    catalog.owners.put(thing, share)
+        checks = [state.check for state in catalog.checks.own(resource)]
+        share = _charge_of_instance(owner, catalog.services.record(resource).instance, checks)[
+            resource
+        ]
+    catalog.owners.put(resource, share)
 
 
 def release_what_ended(catalog: Catalog) -> None:
     """Release the quota of the keys and sessions that the current log entry removed."""
     applied = catalog.applied
-    things = [(SESSION, session) for session in applied.reattached]
+    resources = [(SESSION, session) for session in applied.reattached]
     if applied.touched is not None:
-        things += [(KEY, key) for key in applied.touched.keys]
-    for thing in things:
-        if _find(catalog, thing) is None:
-            catalog.owners.release(thing)
+        resources += [(KEY, key) for key in applied.touched.keys]
+    for resource in resources:
+        if _find(catalog, resource) is None:
+            catalog.owners.release(resource)
 
 
-def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
+def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Share]:
     """Return the quota usage of each resource that the command writes, assuming it succeeds."""
     match command:
         case Attach():
@@ -203,7 +205,7 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
             values, key = catalog.overrides.values_after(command), (command.service, command.id)
             share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
             # Removing a value must succeed even if the identity has reached its quota.
-            return {} if command.values == NO_VALUES else {override_thing(key): share}
+            return {} if command.values == NO_VALUES else {override_resource(key): share}
         case SetRouting(service, rule) if rule is not None:
             before = catalog.routing(service)
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
@@ -224,14 +226,14 @@ def _check_bytes(check: Check) -> int:
 
 def _charge_of_instance(
     name: str, instance: Instance, checks: Sequence[Check]
-) -> dict[Thing, Share]:
+) -> dict[Resource, Share]:
     size = _ROW_BYTES + len(_encode(instance)) + sum(map(_check_bytes, checks))
     return {(instance.service, instance.id): Share(name, 1, len(checks), size)}
 
 
 def _charge_of_check(
     catalog: Catalog, name: str, command: PutCheck | DropCheck
-) -> dict[Thing, Share]:
+) -> dict[Resource, Share]:
     """Return the quota usage of an instance after one of its checks is added or removed.
 
     The usage is charged to the instance's owner. If the instance has no owner, the usage is charged
@@ -252,23 +254,23 @@ def _charge_of_check(
     return _charge_of_instance(owner, record.instance, list(checks.values()))
 
 
-def _without_takeovers(catalog: Catalog, charges: dict[Thing, Share]) -> dict[Thing, Share]:
+def _without_takeovers(catalog: Catalog, charges: dict[Resource, Share]) -> dict[Resource, Share]:
     """Adjust the quota charges of an admin's write so that existing resources keep their owner.
 
     Otherwise, revoking an admin would also remove every instance that the admin had edited.
     """
-    retained: dict[Thing, Share] = {}
-    for thing, share in charges.items():
-        before = catalog.owners.owned.get(thing)
+    retained: dict[Resource, Share] = {}
+    for resource, share in charges.items():
+        before = catalog.owners.owned.get(resource)
         if before is not None:
-            retained[thing] = msgspec.structs.replace(share, owner=before.owner)
-        elif share.owner != OPERATOR and _find(catalog, thing) is None:
-            retained[thing] = share
+            retained[resource] = msgspec.structs.replace(share, owner=before.owner)
+        elif share.owner != OPERATOR and _find(catalog, resource) is None:
+            retained[resource] = share
     return retained
 
 
-def _find(catalog: Catalog, thing: Thing) -> object:
-    kind, name = thing
+def _find(catalog: Catalog, resource: Resource) -> object:
+    kind, name = resource
     if kind == KEY:
         return catalog.keys.find(name)
     if kind == SESSION:

@@ -79,7 +79,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
 from waypost._server.catalog.tables.overrides import Layer
-from waypost._server.catalog.tables.ownership import Share, Thing
+from waypost._server.catalog.tables.ownership import Resource, Share
 from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
@@ -241,7 +241,7 @@ class _Pairs(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 class _KeyspaceRows(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
     lock_sessions: list[LockSession]
     delays: list[tuple[str, int]]
-    graves: list[tuple[str, Revision]]
+    tombstones: list[tuple[str, Revision]]
 
 
 class _Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
@@ -253,7 +253,7 @@ class _Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class _Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    rows: list[tuple[Thing, Share]]
+    rows: list[tuple[Resource, Share]]
 
 
 class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
@@ -445,21 +445,21 @@ def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
     keys, events = catalog.keys, catalog.events
     lock_sessions = catalog.lock_sessions.all()
-    delays, graves = catalog.lock_sessions.delays(catalog.now_ms), keys.graves()
+    delays, tombstones = catalog.lock_sessions.delays(catalog.now_ms), keys.tombstones()
     head = _Keyspace(
         keys.revision,
         keys.forgotten,
         catalog.lock_sessions.revision,
         events.count,
         len(keys),
-        len(lock_sessions) + len(delays) + len(graves),
+        len(lock_sessions) + len(delays) + len(tombstones),
         list(events.latest),
     )
     return chain(
         [head],
         (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
         (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
-        (_KeyspaceRows([], [], rows) for rows in _batches(graves)),
+        (_KeyspaceRows([], [], rows) for rows in _batches(tombstones)),
         map(_Pairs, _split(chain.from_iterable(keys.chunks()), _pair_sizes)),
     )
 
@@ -642,8 +642,8 @@ class _Loader:
             case _Trusted():
                 catalog.identities.rules.update((rule.name, rule) for rule in payload.rules)
             case _Owned():
-                for thing, share in payload.rows:
-                    catalog.owners.put(thing, share)
+                for resource, share in payload.rows:
+                    catalog.owners.put(resource, share)
             case _Rerouted():
                 self._take_rerouted(payload)
             case _HistoryBlock():
@@ -798,9 +798,9 @@ class _Loader:
             for lock_session in payload.lock_sessions:
                 lock_sessions.put(lock_session)
             lock_sessions.restore_delays(payload.delays)
-            keys.restore_graves(payload.graves)
+            keys.restore_tombstones(payload.tombstones)
             self._keyspace_rows += (
-                len(payload.lock_sessions) + len(payload.delays) + len(payload.graves)
+                len(payload.lock_sessions) + len(payload.delays) + len(payload.tombstones)
             )
         else:
             for pair in payload.pairs:

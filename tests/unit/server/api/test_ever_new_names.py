@@ -40,7 +40,7 @@ async def churn(server: LocalServer, clock: FakeClock, prefix: str) -> None:
 async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in [
         (rounds, "REPLICAS", 1),
-        (keys, "GRAVES_MAX", 2),
+        (keys, "TOMBSTONES_MAX", 2),
         (keys, "_FORGOTTEN_SHARE", 2),
         (observers, "_SPARE_NAMES", 0),
         (replies, "CACHE_S", 0),

@@ -190,6 +190,16 @@ async def test_rule_without_instances_is_not_a_missing_service(
     assert (await server.request("/api/v1/overview")).json()["matching"] == 0
 
 
+@pytest.mark.parametrize("service", ["trouble", "unready_reason"])
+async def test_overview_keeps_a_name_that_resembles_a_field(
+    server: LocalServer, service: str
+) -> None:
+    await server.register(service, "i-1")
+    await server.features.routing.set_split(service, SHARES)
+
+    assert list((await server.request("/api/v1/overview")).json()["splits"]) == [service]
+
+
 async def test_only_operators_see_the_disputing_consumer(server: LocalServer) -> None:
     await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
     await enforce(server, GRANTS)

@@ -46,7 +46,7 @@ def instance(
 
 
 class Feed:
-    """Applies commands to a catalog, each call as one entry, and keeps what came of the last."""
+    """Applies each call's commands as one entry, and stores the effects of the last entry."""
 
     def __init__(self, catalog: Catalog | None = None) -> None:
         self.catalog = Catalog() if catalog is None else catalog
@@ -55,7 +55,7 @@ class Feed:
         self.log: list[LogBatch] = []
 
     def apply(self, *commands: Command, later_ms: int = 0) -> list[Outcome]:
-        """Apply one entry with one part, ``later_ms`` after the one before."""
+        """Apply one entry with one write, ``later_ms`` after the previous entry."""
         self.now_ms += later_ms
         batch = decode_batch(encode_batch(self.now_ms, [encode_part(list(commands))]))
         self.log.append(batch)
@@ -69,7 +69,7 @@ class Feed:
         return outcome
 
     def refused(self, command: Command) -> Refused:
-        """Apply one command that must be refused, and change nothing."""
+        """Apply one command that must be refused and must change nothing."""
         outcome = self.apply(command)[0]
         assert isinstance(outcome, Refused), outcome
         assert not self.last.changed
@@ -80,7 +80,7 @@ class Feed:
 
     @property
     def changes(self) -> list[Change]:
-        """What the last entry changed."""
+        """The changes of the last entry."""
         return self.last.entry.unpacked()
 
     def record(self, instance_id: str = "i-1", service: str = "orders") -> Record:
@@ -93,7 +93,7 @@ class Feed:
 
 
 def check_invariants(catalog: Catalog) -> None:
-    """Recount everything that the catalog keeps count of."""
+    """Check the catalog's counters and indexes against its records."""
     services = catalog.services.by_name
     instances = orphans = 0
     held: dict[str, list[tuple[str, str]]] = {}

@@ -31,9 +31,9 @@ class Naive:
         self.entries: list[Entry] = []
         self.sessions: dict[str, Entry] = {}
         self.queue: list[tuple[str, str]] = []
-        """Orphans of all services, in the order in which they became that."""
+        """The orphans of all services, oldest first."""
         self.tokens: dict[str, tuple[Fraction, int, int]] = {}
-        """Of each service: how many evictions are left, of how many, since when."""
+        """The remaining evictions, the capacity and the time of the last update, by service."""
         self.changes: list[tuple[int, str, Entry, int]] = []
 
     def apply(self, index: int, batch: LogBatch) -> list[list[int | str]]:
@@ -159,7 +159,7 @@ class Naive:
         evicted = 0
         of_session = self._of(session)
         waiting = {service for service, _ in self.queue}
-        # A bucket measures the service once per command, before any of it is gone.
+        # The size of a service is measured once per command, before any eviction.
         sizes = {entry["service"]: self._size(entry["service"]) for entry in of_session}
         for entry in of_session:
             service = entry["service"]

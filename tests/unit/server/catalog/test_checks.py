@@ -49,7 +49,7 @@ def change_summary(feed: Feed) -> list[tuple[str, str, str]]:
     return [(c.kind, c.record.health, c.record.why) for c in feed.changes]
 
 
-def own(feed: Feed) -> tuple[CheckState, ...]:
+def checks_of(feed: Feed) -> tuple[CheckState, ...]:
     return feed.catalog.checks.own(("orders", "i-1"))
 
 
@@ -63,11 +63,11 @@ def feed() -> Feed:
 # The checks of an instance
 
 
-def test_a_new_check_is_critical_until_somebody_says_otherwise(feed: Feed) -> None:
+def test_new_check_is_critical_until_reported(feed: Feed) -> None:
     feed.one(put())
 
     assert change_summary(feed) == [("changed", "critical", "check 'http' is critical")]
-    (state,) = own(feed)
+    (state,) = checks_of(feed)
     assert state == CheckState("orders", "i-1", "", CHECK, "critical", "", 1_000, 2)
 
     feed.one(report("passing", "200 OK"), later_ms=500)
@@ -75,7 +75,7 @@ def test_a_new_check_is_critical_until_somebody_says_otherwise(feed: Feed) -> No
     assert feed.record().since_ms == 1_500
 
 
-def test_a_check_that_says_something_else_is_no_change_of_its_instance(feed: Feed) -> None:
+def test_new_output_does_not_change_the_instance(feed: Feed) -> None:
     feed.one(put(status="passing"))
     before = feed.record()
 
@@ -85,37 +85,37 @@ def test_a_check_that_says_something_else_is_no_change_of_its_instance(feed: Fee
     assert feed.record() == before
     assert list(feed.last.rechecked) == ["orders"]
     assert feed.catalog.checks.revision == feed.catalog.checks.revisions["orders"] == 3
-    (state,) = own(feed)
+    (state,) = checks_of(feed)
     assert (state.output, state.since_ms, state.revision) == ("in 3 ms", 1_000, 3)
 
 
-def test_a_check_that_says_the_same_again_changes_nothing(feed: Feed) -> None:
+def test_repeated_report_changes_nothing(feed: Feed) -> None:
     feed.one(put(status="passing", output="in 3 ms"))
     before = digest(load(dump(feed.catalog)))
-    retained = own(feed)
+    retained = checks_of(feed)
 
     feed.one(report("passing", "in 3 ms"))
     assert (feed.changes, feed.last.rechecked) == ([], {})
     feed.one(put())
     assert (feed.changes, feed.last.rechecked) == ([], {})
-    assert own(feed) == retained
+    assert checks_of(feed) == retained
     assert digest(feed.catalog) != before, "only the revision moved"
     assert feed.catalog.checks.revision == 2
 
 
-def test_a_check_that_is_put_again_keeps_its_status_and_output(feed: Feed) -> None:
+def test_updated_check_keeps_its_status_and_output(feed: Feed) -> None:
     feed.one(put(status="warning", output="slow"))
 
     feed.one(put(msgspec.structs.replace(CHECK, interval_ms=5_000)), later_ms=10)
 
-    (state,) = own(feed)
+    (state,) = checks_of(feed)
     assert (state.status, state.output, state.since_ms) == ("warning", "slow", 1_000)
     assert (state.check.interval_ms, state.revision) == (5_000, 3)
     feed.one(put(status="passing"))
-    assert (own(feed)[0].status, own(feed)[0].output) == ("passing", "")
+    assert (checks_of(feed)[0].status, checks_of(feed)[0].output) == ("passing", "")
 
 
-def test_the_worst_check_decides_and_is_named(feed: Feed) -> None:
+def test_worst_check_sets_the_health_and_reason(feed: Feed) -> None:
     for check_id, status in (("b", "warning"), ("a", "passing"), ("c", "critical")):
         feed.one(put(Check(check_id, kind="manual"), status))
     assert feed.record().why == "check 'c' is critical"
@@ -127,7 +127,7 @@ def test_the_worst_check_decides_and_is_named(feed: Feed) -> None:
     assert (feed.record().health, feed.record().why) == ("passing", "")
 
 
-def test_a_provider_that_finds_itself_worse_is_believed(feed: Feed) -> None:
+def test_worse_declared_health_overrides_checks(feed: Feed) -> None:
     feed.one(put(status="warning"))
 
     feed.one(SetHealth("orders", "i-1", "critical", "no disk"))
@@ -138,7 +138,7 @@ def test_a_provider_that_finds_itself_worse_is_believed(feed: Feed) -> None:
     assert change_summary(feed) == [("changed", "warning", "check 'http' is warning")]
 
 
-def test_health_declared_during_a_critical_check_applies_after_recovery(feed: Feed) -> None:
+def test_declared_health_applies_after_the_check_recovers(feed: Feed) -> None:
     feed.one(put(status="critical"))
 
     feed.one(SetHealth("orders", "i-1", "warning", "half the pool"))
@@ -161,32 +161,32 @@ def test_draining_instance_ignores_check_results(feed: Feed) -> None:
     assert feed.record().health == "critical"
 
 
-def test_a_registration_anew_keeps_the_checks_and_what_they_found(feed: Feed) -> None:
+def test_reregistration_keeps_checks_and_results(feed: Feed) -> None:
     feed.one(put(status="critical", output="refused"))
 
     feed.one(Register(instance(port=81), health="passing"))
 
-    assert [state.output for state in own(feed)] == ["refused"]
+    assert [state.output for state in checks_of(feed)] == ["refused"]
     assert (feed.record().health, feed.record().instance.port) == ("critical", 81)
     before = feed.record()
     feed.one(Register(instance(port=81), health="passing"))
     assert feed.record() == before
 
 
-def test_the_checks_go_with_their_instance(feed: Feed) -> None:
+def test_deregistration_removes_checks(feed: Feed) -> None:
     feed.one(put(status="critical"))
 
     feed.one(Deregister("orders", "i-1"))
     assert list(feed.last.rechecked) == ["orders"]
     feed.one(Register(instance()))
 
-    assert own(feed) == ()
+    assert checks_of(feed) == ()
     assert feed.record().health == "passing"
     assert feed.catalog.checks.count == 0
     check_invariants(feed.catalog)
 
 
-def test_the_checks_go_with_a_session_that_ends() -> None:
+def test_detach_removes_checks() -> None:
     feed = Feed()
     feed.attach()
     feed.one(Register(instance(), "s-1"))
@@ -199,7 +199,7 @@ def test_the_checks_go_with_a_session_that_ends() -> None:
     assert feed.catalog.checks.revision == feed.catalog.revision
 
 
-def test_an_instance_without_its_last_check_is_what_it_declares(feed: Feed) -> None:
+def test_dropping_the_last_check_restores_declared_health(feed: Feed) -> None:
     feed.one(SetHealth("orders", "i-1", "warning", "slow"))
     feed.one(put(status="critical"))
 
@@ -210,7 +210,7 @@ def test_an_instance_without_its_last_check_is_what_it_declares(feed: Feed) -> N
     assert feed.catalog.checks.revisions == {"orders": feed.catalog.revision}
 
 
-def test_a_doubt_and_a_check_do_not_hide_each_other() -> None:
+def test_suspect_flag_is_independent_of_checks() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.one(Register(instance(), "s-1"))
@@ -226,9 +226,10 @@ def test_a_doubt_and_a_check_do_not_hide_each_other() -> None:
     assert (feed.record().suspect, feed.record().why) == (False, "")
 
 
-def test_a_check_put_on_a_doubted_instance_does_not_make_the_doubt_its_own_word() -> None:
+def test_new_check_does_not_store_the_suspect_reason() -> None:
     feed = Feed()
-    feed.one(Register(instance(), "s-1", "passing") if feed.attach() else Detach("s-1"))
+    feed.attach()
+    feed.one(Register(instance(), "s-1", "passing"))
     feed.one(Suspect("s-1", 1))
 
     feed.one(put(status="passing"))
@@ -237,10 +238,10 @@ def test_a_check_put_on_a_doubted_instance_does_not_make_the_doubt_its_own_word(
     assert (feed.record().health, feed.record().why) == ("passing", "")
 
 
-def test_outputs_are_cut_at_four_kib_and_never_within_a_character(feed: Feed) -> None:
+def test_output_is_cut_at_4_kib_between_characters(feed: Feed) -> None:
     feed.one(put(status="passing", output="é" * 5_000))
 
-    (state,) = own(feed)
+    (state,) = checks_of(feed)
     assert state.output == "é" * 2_048
     assert cut_output("x" + "é" * 5_000) == "x" + "é" * 2_047
     feed.one(report("passing", "é" * 4_000))
@@ -250,7 +251,7 @@ def test_outputs_are_cut_at_four_kib_and_never_within_a_character(feed: Feed) ->
 # Refusals
 
 
-def test_command_with_an_unknown_or_invalid_target_is_rejected(feed: Feed) -> None:
+def test_unknown_or_invalid_target_is_rejected(feed: Feed) -> None:
     for command, code in (
         (PutCheck("carts", "i-1", "", CHECK), "unknown-service"),
         (PutCheck("orders", "i-2", "", CHECK), "unknown-instance"),
@@ -266,17 +267,17 @@ def test_command_with_an_unknown_or_invalid_target_is_rejected(feed: Feed) -> No
     assert feed.last.rechecked == {}
 
 
-def test_an_instance_has_a_bounded_number_of_checks(feed: Feed) -> None:
+def test_checks_per_instance_are_limited(feed: Feed) -> None:
     for number in range(CHECKS_PER_OWNER_MAX):
         feed.one(put(Check(f"c-{number}", kind="manual")))
 
     assert "(limit 64)" in feed.refused(put(Check("more", kind="manual"))).message
-    feed.one(put(Check("c-0", kind="manual", notes="known ones may still change")))
+    feed.one(put(Check("c-0", kind="manual", notes="existing checks can still change")))
 
 
-def test_an_instance_is_reaped_only_if_its_check_stayed_as_its_owner_saw_it(feed: Feed) -> None:
+def test_reap_needs_the_same_critical_period(feed: Feed) -> None:
     feed.one(put(status="critical"))
-    seen = own(feed)[0]
+    seen = checks_of(feed)[0]
     feed.one(report("passing"), later_ms=10)
     assert feed.one(ReapCheck("orders", "i-1", "http", seen.since_ms)) == 0
     feed.one(report("critical"), later_ms=10)
@@ -284,7 +285,7 @@ def test_an_instance_is_reaped_only_if_its_check_stayed_as_its_owner_saw_it(feed
     assert feed.one(ReapCheck("orders", "i-1", "tcp", seen.since_ms)) == 0
     assert feed.one(ReapCheck("carts", "i-1", "http", seen.since_ms)) == 0
 
-    assert feed.one(ReapCheck("orders", "i-1", "http", own(feed)[0].since_ms)) == 1
+    assert feed.one(ReapCheck("orders", "i-1", "http", checks_of(feed)[0].since_ms)) == 1
 
     assert [(c.kind, c.record.why) for c in feed.changes] == [
         ("down", "check 'http' stayed critical")
@@ -295,7 +296,7 @@ def test_an_instance_is_reaped_only_if_its_check_stayed_as_its_owner_saw_it(feed
 # Nodes
 
 
-def test_the_check_of_a_node_counts_for_all_instances_on_it() -> None:
+def test_node_check_applies_to_all_its_instances() -> None:
     feed = Feed()
     for name, node in (("i-2", "m-1"), ("i-1", "m-1"), ("i-3", "m-2"), ("i-4", "")):
         feed.one(Register(instance(name, node=node)))
@@ -310,7 +311,7 @@ def test_the_check_of_a_node_counts_for_all_instances_on_it() -> None:
     assert feed.catalog.checks.instances == {}
 
 
-def test_an_instance_that_comes_to_a_node_is_as_its_checks_are() -> None:
+def test_moved_instance_follows_its_new_nodes_checks() -> None:
     feed = Feed()
     feed.one(on_node("warning"))
 
@@ -325,7 +326,7 @@ def test_an_instance_that_comes_to_a_node_is_as_its_checks_are() -> None:
     check_invariants(feed.catalog)
 
 
-def test_a_node_is_registered_changed_and_dropped() -> None:
+def test_node_is_put_and_dropped() -> None:
     feed = Feed()
     feed.one(Register(instance(node="m-1")))
     entry = NodeEntry("m-1", "10.0.0.7", "abc", {"lan": "10.0.0.7"}, {"rack": "r-1"})
@@ -339,11 +340,11 @@ def test_a_node_is_registered_changed_and_dropped() -> None:
     feed.one(DropNode("m-1"))
 
     assert feed.catalog.nodes.entries == {}
-    assert feed.catalog.nodes.spellings("m-1") == ["m-1"], "its instance stays"
+    assert feed.catalog.nodes.spellings("m-1") == ["m-1"], "an instance still names the node"
     assert change_summary(feed) == [("changed", "passing", "")]
 
 
-# Against a second, obvious implementation
+# Comparison with a reference model
 
 RANKS = ["passing", "warning", "starting", "critical", "draining"]
 IDS = st.sampled_from(["i-1", "i-2", "i-3"])
@@ -361,7 +362,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         st.sampled_from(HEALTHS),
     ),
     st.builds(Deregister, st.just("orders"), IDS),
-    st.builds(SetHealth, st.just("orders"), IDS, st.sampled_from(HEALTHS), st.just("said so")),
+    st.builds(SetHealth, st.just("orders"), IDS, st.sampled_from(HEALTHS), st.just("declared")),
     st.builds(
         lambda o, i, s: PutCheck(*o, Check(i, kind="manual"), s),
         OWNERS,
@@ -380,8 +381,8 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
 )
 
 
-class Plain:
-    """What an instance declares, what checks found, and a maximum."""
+class HealthModel:
+    """Computes the health as the worst of the declared health and all check results."""
 
     def __init__(self) -> None:
         self.declared: dict[str, str] = {}
@@ -427,17 +428,17 @@ class Plain:
 
 
 @given(entries=st.lists(st.lists(COMMANDS, min_size=1, max_size=4), max_size=25), cut=st.data())
-def test_an_instance_is_always_as_bad_as_the_worst_that_is_known_of_it(
+def test_health_matches_the_reference_model(
     entries: list[list[Command]], cut: st.DataObject
 ) -> None:
-    feed, plain = Feed(), Plain()
+    feed, model = Feed(), HealthModel()
     shown: dict[str, str] = {}
     checks: dict[tuple[str, str], tuple[str, str]] = {}
     for commands in entries:
         feed.apply(*commands)
         for command in commands:
-            plain.apply(command)
-        expected = {name: plain.health(name) for name in plain.declared}
+            model.apply(command)
+        expected = {name: model.health(name) for name in model.declared}
         assert {
             name: record.health for name, record in (feed.catalog.service("orders") or {}).items()
         } == expected
@@ -449,11 +450,11 @@ def test_an_instance_is_always_as_bad_as_the_worst_that_is_known_of_it(
             )
             for state in states
         }
-        assert found == plain.checks
+        assert found == model.checks
         if found != checks:
             assert feed.last.rechecked
             assert feed.catalog.checks.revision == feed.catalog.revision
-        for change in feed.changes:  # a watcher that follows the changes ends at the same
+        for change in feed.changes:  # A watcher must reach the same state.
             if change.kind == "down":
                 del shown[change.record.instance.id]
             else:
@@ -467,7 +468,7 @@ def test_an_instance_is_always_as_bad_as_the_worst_that_is_known_of_it(
             assert digest(feed.catalog) == before
 
 
-def test_an_entry_from_before_there_were_nodes_still_decodes() -> None:
+def test_instance_without_trailing_fields_is_decoded() -> None:
     written = bytes.fromhex(
         "92cd03e8919195019ba66f7264657273a3692d31a831302e302e302e3150cb3ff8000000000000a161a131"
         "91a17881a16ba17681a16d0103a0a77761726e696e67a4736c6f77"
@@ -480,7 +481,7 @@ def test_an_entry_from_before_there_were_nodes_still_decodes() -> None:
     assert (command.health, command.why) == ("warning", "slow")
 
 
-def test_an_evicted_instance_takes_its_checks_along() -> None:
+def test_eviction_removes_checks() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.one(Register(instance(), "s-1"))

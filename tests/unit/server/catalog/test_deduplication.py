@@ -35,17 +35,17 @@ CLIENTS = ("c-1", "c-2", "c-3")
 
 
 def takeover(number: int) -> list[Command]:
-    """Make a write that has another effect each time that it is applied."""
+    """Return a write that changes the catalog each time it is applied."""
     return [Deregister("orders", f"i-{number % 3}"), Register(instance(f"i-{number % 3}"))]
 
 
-# A script of writes: client, the number that it gives, or None for one without an origin.
+# Each write is a client and a sequence number, which is None for a write without an origin.
 WRITES = st.tuples(st.sampled_from(CLIENTS), st.one_of(st.none(), st.integers(0, 60)))
 ENTRIES = st.lists(st.lists(WRITES, max_size=6), max_size=40)
 
 
 @given(ENTRIES, st.data())
-def test_repeats_leave_the_state_and_the_outcomes_of_the_run_without_them(
+def test_duplicates_change_neither_state_nor_outcomes(
     entries: list[list[tuple[str, int | None]]], data: st.DataObject
 ) -> None:
     with_repeats, without = Catalog(), Catalog()
@@ -102,7 +102,7 @@ def refused(outcome: Outcome) -> str:
     return outcome.code
 
 
-def test_a_write_that_comes_twice_in_one_entry_is_applied_once() -> None:
+def test_duplicate_within_an_entry_is_applied_once() -> None:
     catalog = Catalog()
     part: list[Command] = [Register(instance())]
     origin = Origin("c-1", 4)
@@ -110,11 +110,11 @@ def test_a_write_that_comes_twice_in_one_entry_is_applied_once() -> None:
     applied = apply_entry(catalog, 1, LogBatch(1, [part, part], [origin, origin]))
 
     assert applied.outcomes == [[1], [1]]
-    assert not applied.repeated, "it is of this revision"
+    assert not applied.repeated, "the original has the same revision"
     assert len(applied.entry.unpacked(["orders"])) == 1
 
 
-def test_a_write_that_was_refused_is_refused_again_though_it_might_succeed_now() -> None:
+def test_duplicate_gets_the_original_refusal() -> None:
     catalog = Catalog()
     part: list[Command] = [Deregister("orders", "i-1")]
     refusal = apply_entry(catalog, 1, LogBatch(1, [part], [Origin("c-1", 1)])).outcomes
@@ -127,7 +127,7 @@ def test_a_write_that_was_refused_is_refused_again_though_it_might_succeed_now()
     assert catalog.services.instance_count == 1
 
 
-def test_a_write_that_was_overtaken_by_later_ones_is_new() -> None:
+def test_out_of_order_write_is_new() -> None:
     catalog = Catalog()
     for index, seq in enumerate((5, 9, 7), 1):
         applied = apply_entry(catalog, index, LogBatch(1, [takeover(index)], [Origin("c-1", seq)]))
@@ -136,14 +136,14 @@ def test_a_write_that_was_overtaken_by_later_ones_is_new() -> None:
     assert list(window)[::3] == [5, 7, 9]
 
 
-def test_batches_without_origins_have_the_bytes_that_they_always_had() -> None:
+def test_batch_without_origins_omits_the_field() -> None:
     part = encode_part([Register(instance())])
 
     assert encode_batch(5, [part]) == b"\x92\x05\x91" + part
     assert decode_batch(b"\x92\x05\x91" + part).origins == ()
 
 
-def test_origins_are_read_back_as_they_were() -> None:
+def test_origins_round_trip() -> None:
     parts = [encode_part([Register(instance())])] * 2
 
     batch = decode_batch(encode_batch(5, parts, [None, Origin("c-1", 2**32 - 1)]))
@@ -158,14 +158,14 @@ def test_origins_are_read_back_as_they_were() -> None:
 def write(
     origins: Origins, client: str, seq: int, index: int, count: int = 1
 ) -> tuple[int, list[Outcome]] | None:
-    """Let a write come; tell what is kept of it if it is not new."""
+    """Apply a write. Return the revision and outcomes of a duplicate, or None if it is new."""
     part: list[Command] = [Deregister("orders", "i-1")] * count
     batch = LogBatch(1, [part], [Origin(client, seq)])
     ((outcomes,), repeated) = origins.apply(index, batch, lambda part, _: [index] * len(part))
     return None if outcomes == [index] * count else (repeated.get(0, 0), outcomes)
 
 
-def test_the_clients_that_wrote_longest_ago_are_forgotten_first() -> None:
+def test_least_recent_clients_are_evicted_first() -> None:
     origins = Origins(clients_max=100)
     for number in range(100):
         assert write(origins, f"c-{number}", 1, 1) is None
@@ -176,10 +176,10 @@ def test_the_clients_that_wrote_longest_ago_are_forgotten_first() -> None:
 
     assert [client for client, _ in origins.windows()][-2:] == ["c-0", "c-new"]
     assert len(origins) == 100
-    assert write(origins, "c-1", 1, 4) is None, "it was forgotten, and is new"
+    assert write(origins, "c-1", 1, 4) is None, "an evicted client counts as new"
 
 
-def test_the_outcomes_of_writes_with_several_commands_are_bounded() -> None:
+def test_multi_command_outcomes_are_bounded() -> None:
     origins = Origins(bulk_max=1_000)
     write(origins, "small", 1, 1)
     for number in range(1, 300):
@@ -192,7 +192,7 @@ def test_the_outcomes_of_writes_with_several_commands_are_bounded() -> None:
     assert write(origins, "c-1", 280, 900, 10) is not None
 
 
-def test_a_write_whose_outcomes_were_dropped_is_too_old_and_not_new() -> None:
+def test_duplicate_without_saved_outcomes_is_too_old() -> None:
     origins = Origins(bulk_max=100)
     write(origins, "c-1", 1, 1, 50)
     write(origins, "c-2", 1, 2, 50)
@@ -203,7 +203,7 @@ def test_a_write_whose_outcomes_were_dropped_is_too_old_and_not_new() -> None:
     assert [refused(outcome) for outcome in reported[1]] == ["too-old"] * 50
 
 
-def test_a_client_that_was_forgotten_may_give_the_same_numbers_again() -> None:
+def test_evicted_client_may_reuse_sequence_numbers() -> None:
     origins = Origins(clients_max=1)
     for index in range(1, 6):
         assert write(origins, f"c-{index % 2}", 7, index, 3) is None
@@ -212,20 +212,20 @@ def test_a_client_that_was_forgotten_may_give_the_same_numbers_again() -> None:
     assert origins._bulk_count == 2 * (3 + 8)
 
 
-def test_a_window_that_is_being_written_is_replaced_and_not_changed() -> None:
+def test_snapshot_is_isolated_from_later_windows() -> None:
     catalog = Catalog()
     apply_entry(catalog, 1, LogBatch(1, [takeover(1)], [Origin("c-1", 1)]))
     expected = b"".join(dump(catalog))
 
-    walk = dump(catalog, chunk_bytes=1)
+    snapshot = dump(catalog, chunk_bytes=1)
     for index in range(2, 40):
         apply_entry(catalog, index, LogBatch(1, [takeover(index)], [Origin("c-1", index)]))
 
-    assert b"".join(walk) == expected
+    assert b"".join(snapshot) == expected
     check_invariants(catalog)
 
 
-def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
+def test_large_outcomes_get_their_own_frames() -> None:
     catalog = Catalog()
     part: list[Command] = [Deregister("orders", "i-1")] * 4_096
     for index in range(1, 6):
@@ -266,7 +266,7 @@ def send(catalog: Catalog, client: str, seq: int, *commands: Command) -> list[Ou
     return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
 
 
-def test_refusals_of_one_identity_are_bounded_and_do_not_evict_those_of_another(
+def test_refusals_do_not_evict_another_identitys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(deduplication, "BULK_BYTES_MAX", 50_000)
@@ -281,7 +281,7 @@ def test_refusals_of_one_identity_are_bounded_and_do_not_evict_those_of_another(
     assert send(catalog, "ann/c", 1, Deregister("orders", "i-1")) == first
 
 
-def test_many_clients_of_one_identity_do_not_evict_those_of_another() -> None:
+def test_many_clients_do_not_evict_another_identitys() -> None:
     origins = Origins(clients_max=100)
     write(origins, "ann/c", 1, 1)
     for number in range(500):
@@ -305,7 +305,7 @@ def test_saved_outcomes_are_removed_with_their_identity() -> None:
     assert [client for client, _ in catalog.origins.windows()] == ["ann/c"]
 
 
-def test_retry_has_no_effect_after_its_identity_is_created_again() -> None:
+def test_retry_has_no_effect_on_a_recreated_identity() -> None:
     catalog = Catalog()
     allow = PutIdentity("pay", Grants(register=("orders",)), b"hash")
 

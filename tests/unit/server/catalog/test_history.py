@@ -1,3 +1,5 @@
+"""The history of changes: lookups, limits and snapshots."""
+
 import random
 import tracemalloc
 from collections.abc import Iterable
@@ -33,7 +35,7 @@ def revisions(changes: Iterable[Change] | None) -> list[int] | None:
     return None if changes is None else [each.revision for each in changes]
 
 
-def test_a_cursor_is_told_what_came_after_it_and_nothing_else() -> None:
+def test_since_returns_only_later_changes() -> None:
     history = History()
     for revision in range(1, 8):
         add(history, change(revision, "orders" if revision % 2 else "carts"))
@@ -44,11 +46,11 @@ def test_a_cursor_is_told_what_came_after_it_and_nothing_else() -> None:
     assert revisions(history.since("orders", 7)) == []
     assert revisions(history.since("orders", 99)) == []
     assert revisions(history.since("carts", 1)) == [2, 4, 6]
-    assert revisions(history.since("nobody", 0)) == []
+    assert revisions(history.since("unknown", 0)) == []
     assert revisions(history.since("", 4)) == [5, 6, 7]
 
 
-def test_the_changes_of_the_last_minutes_are_told_or_that_some_may_be_gone() -> None:
+def test_lookup_by_time_is_complete_or_none() -> None:
     history = History(changes_max=3)
     assert revisions(history.at_or_after(0)) == []
     for revision in range(1, 4):
@@ -64,7 +66,7 @@ def test_the_changes_of_the_last_minutes_are_told_or_that_some_may_be_gone() -> 
     assert revisions(history.at_or_after(400)) == [4]
 
 
-def test_a_cursor_below_the_floor_gets_no_answer() -> None:
+def test_revision_below_the_floor_returns_none() -> None:
     history = History()
     history.begin_after(10, 0)
 
@@ -78,7 +80,7 @@ def test_a_cursor_below_the_floor_gets_no_answer() -> None:
     assert revisions(history.since("orders", 10)) == [12]
 
 
-def test_the_number_of_changes_is_bounded_over_all_services() -> None:
+def test_change_limit_covers_all_services() -> None:
     history = History(changes_max=3)
     for revision in range(1, 11):
         add(history, change(revision, f"service-{revision % 2}"))
@@ -89,7 +91,7 @@ def test_the_number_of_changes_is_bounded_over_all_services() -> None:
     assert history.since("", 6) is None
 
 
-def test_a_question_about_a_quiet_service_opens_only_its_own_block() -> None:
+def test_lookup_decompresses_only_relevant_blocks() -> None:
     history = History(changes_max=2_000)
     for revision in range(1, 1_001):
         add(history, change(revision, "quiet" if revision == 5 else "busy"))
@@ -107,7 +109,7 @@ def test_large_instances_are_forgotten_sooner() -> None:
     assert len(history) == (BYTES_MAX >> 20) - 1
 
 
-def test_a_change_takes_a_fifth_of_what_it_takes_as_objects() -> None:
+def test_stored_change_needs_a_fifth_of_its_object_size() -> None:
     """As objects, a change in an entry of its own took 430 bytes."""
     history, rng, at_ms = History(), random.Random(1), 1_800_000_000_000
     tracemalloc.start()
@@ -125,7 +127,7 @@ def test_a_change_takes_a_fifth_of_what_it_takes_as_objects() -> None:
     assert size / len(history) < 430 / 5
 
 
-def test_a_snapshot_has_the_history_as_it_was_when_the_snapshot_began() -> None:
+def test_snapshot_has_the_history_of_its_start() -> None:
     feed = Feed()
     for number in range(700):
         feed.one(Register(instance(version=str(number))))
@@ -140,7 +142,7 @@ def test_a_snapshot_has_the_history_as_it_was_when_the_snapshot_began() -> None:
         load(chunks[:-1])
 
 
-def test_a_revision_is_told_whole_or_not_at_all() -> None:
+def test_revision_is_dropped_as_a_whole() -> None:
     history = History(changes_max=2)
     add(history, change(1), change(1), change(1))
     add(history, change(2))
@@ -161,9 +163,7 @@ def test_a_revision_is_told_whole_or_not_at_all() -> None:
     ),
     st.integers(1, 12) | st.just(1_000),
 )
-def test_an_answer_is_complete_or_withheld(
-    steps: list[tuple[int, int, int]], changes_max: int
-) -> None:
+def test_since_is_complete_or_none(steps: list[tuple[int, int, int]], changes_max: int) -> None:
     history = History(changes_max=changes_max)
     changes: list[Change] = []
     at_ms = 0
@@ -172,7 +172,7 @@ def test_an_answer_is_complete_or_withheld(
         fresh = [change(revision, f"service-{service}", at_ms) for _ in range(count)]
         changes += fresh
         add(history, *fresh)
-        assert len(history) < changes_max + 3, "it is what it must be, and the rest of a list"
+        assert len(history) < changes_max + 3, "only the rest of one entry may exceed the limit"
         for cursor in range(revision + 1):
             every = history.since("", cursor)
             assert (every is None) == (cursor < history.floor)

@@ -21,7 +21,7 @@ ADMIN = PutIdentity("ann", Grants(admin=True), b"a" * 32)
 ORDERS = PutIdentity("orders", Grants(register=("orders",)), b"o" * 32)
 
 
-def as_now(feed: Feed, name: str) -> Command:
+def act_for(feed: Feed, name: str) -> Command:
     return ActFor(name, feed.catalog.identities.by_name[name].generation)
 
 
@@ -34,40 +34,40 @@ def secured() -> Feed:
     feed = Feed()
     feed.apply(ORDERS)
     feed.apply(ADMIN)
-    assert feed.apply(as_now(feed, "ann"), SetAccess(True)) == [0]
+    assert feed.apply(act_for(feed, "ann"), SetAccess(True)) == [0]
     return feed
 
 
-def test_a_write_of_an_earlier_generation_has_no_effect_whatever_a_api_believed() -> None:
+def test_write_of_an_earlier_generation_is_refused() -> None:
     feed = secured()
-    earlier = as_now(feed, "orders")
-    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1))
+    earlier = act_for(feed, "orders")
+    feed.apply(act_for(feed, "ann"), AddCredential("orders", b"n" * 32, 1))
 
     late = feed.apply(earlier, Register(instance("o-1")), Register(instance("o-2")))
 
     assert [code(each) for each in late] == [IDENTITY_CHANGED] * 2
     assert not feed.catalog.service_names()
-    assert feed.apply(as_now(feed, "orders"), Register(instance("o-1"))) != late
+    assert feed.apply(act_for(feed, "orders"), Register(instance("o-1"))) != late
 
 
-def test_an_identity_that_is_made_anew_does_not_inherit_what_was_under_way() -> None:
+def test_recreated_identity_refuses_pending_writes() -> None:
     feed = secured()
-    earlier = as_now(feed, "orders")
+    earlier = act_for(feed, "orders")
 
-    feed.apply(as_now(feed, "ann"), RevokeIdentity("orders"), ORDERS)
+    feed.apply(act_for(feed, "ann"), RevokeIdentity("orders"), ORDERS)
 
     assert code(feed.apply(earlier, Register(instance()))[0]) == IDENTITY_CHANGED
 
 
-def test_a_node_that_missed_the_enforcement_lets_nobody_in() -> None:
+def test_enforced_catalog_refuses_anonymous_writes() -> None:
     feed = secured()
 
     assert code(feed.apply(Register(instance()))[0]) == "denied"
     assert code(feed.apply(SetAccess(False))[0]) == "denied"
-    assert feed.apply(Sweep()) == [0], "nodes go on with their own work"
+    assert feed.apply(Sweep()) == [0], "a node's own writes need no identity"
 
 
-def test_a_new_registry_is_secured_without_an_admin_and_one_with_identities_is_not() -> None:
+def test_first_enforcement_applies_only_without_identities() -> None:
     new, used = Feed(), Feed()
     used.apply(ORDERS)
 
@@ -84,19 +84,19 @@ def test_a_new_registry_is_secured_without_an_admin_and_one_with_identities_is_n
 def test_identities_survive_a_snapshot() -> None:
     feed = secured()
 
-    read = load(dump(feed.catalog))
+    loaded = load(dump(feed.catalog))
 
-    assert digest(read) == digest(feed.catalog)
-    table = read.identities
+    assert digest(loaded) == digest(feed.catalog)
+    table = loaded.identities
     assert table.is_enforced
     assert table.has_admin
     assert table.by_token_hash == {b"a" * 32: "ann", b"o" * 32: "orders"}
-    assert code(Feed(read).apply(Register(instance()))[0]) == "denied"
+    assert code(Feed(loaded).apply(Register(instance()))[0]) == "denied"
 
 
-def test_a_token_ends_by_the_stamp_of_the_entry_that_ends_it() -> None:
+def test_token_expires_by_the_entrys_timestamp() -> None:
     feed = secured()
-    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1_000))
+    feed.apply(act_for(feed, "ann"), AddCredential("orders", b"n" * 32, 1_000))
     assert feed.catalog.identities.next_end_ms == feed.now_ms + 1_000
 
     assert feed.apply(ExpireCredentials(), later_ms=999) == [0]
@@ -106,11 +106,11 @@ def test_a_token_ends_by_the_stamp_of_the_entry_that_ends_it() -> None:
     assert feed.catalog.identities.next_end_ms == 0
 
 
-def test_an_identity_has_a_few_tokens_and_the_oldest_makes_room() -> None:
+def test_oldest_token_is_dropped_at_the_limit() -> None:
     feed = secured()
     for number in range(CREDENTIALS_MAX + 1):
         assert feed.apply(
-            as_now(feed, "ann"), AddCredential("orders", bytes([number]) * 32, 9)
+            act_for(feed, "ann"), AddCredential("orders", bytes([number]) * 32, 9)
         ) == [0]
 
     orders: Identity = feed.catalog.identities.by_name["orders"]
@@ -118,21 +118,21 @@ def test_an_identity_has_a_few_tokens_and_the_oldest_makes_room() -> None:
     assert len(feed.catalog.identities.by_token_hash) == CREDENTIALS_MAX + 1
 
 
-def test_two_identities_never_have_the_same_token() -> None:
+def test_identities_cannot_share_a_token() -> None:
     feed = secured()
     pay = PutIdentity("pay", Grants(), ORDERS.sha256)
 
-    assert code(feed.apply(as_now(feed, "ann"), pay)[0]) == "rejected"
+    assert code(feed.apply(act_for(feed, "ann"), pay)[0]) == "rejected"
     taken = AddCredential("ann", ORDERS.sha256, 1)
-    assert code(feed.apply(as_now(feed, "ann"), taken)[0]) == "rejected"
+    assert code(feed.apply(act_for(feed, "ann"), taken)[0]) == "rejected"
 
 
-def test_the_same_identity_again_changes_nothing() -> None:
+def test_repeated_identity_changes_nothing() -> None:
     feed = secured()
-    before = digest(feed.catalog), feed.catalog.identities.by_name["orders"]
+    before = feed.catalog.identities.by_name["orders"]
 
-    assert feed.apply(as_now(feed, "ann"), ORDERS) == [0]
+    assert feed.apply(act_for(feed, "ann"), ORDERS) == [0]
 
-    assert feed.catalog.identities.by_name["orders"] == before[1]
+    assert feed.catalog.identities.by_name["orders"] == before
     other = PutIdentity("orders", Grants(register=("pay",)), ORDERS.sha256)
-    assert code(feed.apply(as_now(feed, "ann"), other)[0]) == "rejected"
+    assert code(feed.apply(act_for(feed, "ann"), other)[0]) == "rejected"

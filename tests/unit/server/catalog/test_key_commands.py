@@ -49,16 +49,16 @@ from waypost.model import Instance
 from waypost.model._limits import OPERATIONS_MAX
 
 
-class World:
-    """A catalog and its log."""
+class KeyHarness:
+    """Applies key commands to a catalog."""
 
     def __init__(self) -> None:
         self.catalog = Catalog()
         self.applied: Applied
         self.stamp_ms = 1_000
 
-    def do(self, *commands: Command) -> Outcome:
-        """One entry; the outcome of its last command."""
+    def apply(self, *commands: Command) -> Outcome:
+        """Apply one entry, and return the outcome of its last command."""
         payload = encode_batch(self.stamp_ms, [encode_part(list(commands))])
         self.applied = apply_entry(self.catalog, self.catalog.revision + 1, decode_batch(payload))
         return self.applied.outcomes[0][-1]
@@ -66,17 +66,17 @@ class World:
     def find(self, key: str) -> Pair | None:
         return self.catalog.keys.find(key)
 
-    def at(self, key: str) -> Pair:
+    def pair(self, key: str) -> Pair:
         found = self.find(key)
         assert found is not None
         return found
 
-    def holder(self, name: str = "h", *, behavior: Any = "release", delay_ms: int = 0) -> str:
-        assert isinstance(self.do(OpenLockSession(name, "", "n", 0, behavior, delay_ms)), int)
+    def open_session(self, name: str = "h", *, behavior: Any = "release", delay_ms: int = 0) -> str:
+        assert isinstance(self.apply(OpenLockSession(name, "", "n", 0, behavior, delay_ms)), int)
         return name
 
     def transact(self, *operations: Operation) -> Transacted:
-        outcome = self.do(Transact(list(operations)))
+        outcome = self.apply(Transact(list(operations)))
         assert isinstance(outcome, bytes)
         return decode_transacted(outcome)
 
@@ -86,186 +86,186 @@ class World:
         return [] if touched is None else list(touched.keys)
 
 
-def test_a_key_is_created_changed_and_removed() -> None:
-    world = World()
+def test_key_is_created_changed_and_removed() -> None:
+    harness = KeyHarness()
 
-    assert world.do(PutKey("a", b"1", 7)) == 1
-    assert world.at("a") == Pair("a", b"1", 7, 0, "", 1, 1)
-    assert world.touched == ["a"]
-    assert world.do(PutKey("a", b"2")) == 1
-    assert world.at("a") == Pair("a", b"2", 0, 0, "", 1, 2)
-    assert world.do(DropKey("a")) == 1
-    assert world.find("a") is None
-    assert world.touched == ["a"]
+    assert harness.apply(PutKey("a", b"1", 7)) == 1
+    assert harness.pair("a") == Pair("a", b"1", 7, 0, "", 1, 1)
+    assert harness.touched == ["a"]
+    assert harness.apply(PutKey("a", b"2")) == 1
+    assert harness.pair("a") == Pair("a", b"2", 0, 0, "", 1, 2)
+    assert harness.apply(DropKey("a")) == 1
+    assert harness.find("a") is None
+    assert harness.touched == ["a"]
 
 
 def test_noop_command_touches_no_key() -> None:
-    world = World()
-    world.do(PutKey("a", b"1"))
+    harness = KeyHarness()
+    harness.apply(PutKey("a", b"1"))
 
     for idle in (PutKey("a", b"1"), DropKey("b"), DropKey("b", is_prefix=True)):
-        assert world.do(idle) == 1
-        assert world.applied.touched is None
-        assert world.catalog.keys.revision == 1
+        assert harness.apply(idle) == 1
+        assert harness.applied.touched is None
+        assert harness.catalog.keys.revision == 1
 
 
-def test_check_and_set_asks_for_the_revision_or_for_none() -> None:
-    world = World()
+def test_cas_needs_the_current_revision() -> None:
+    harness = KeyHarness()
 
-    assert world.do(PutKey("a", b"1", cas=5)) == 0
-    assert world.do(PutKey("a", b"1", cas=0)) == 1
-    assert world.do(PutKey("a", b"2", cas=0)) == 0
-    assert world.do(PutKey("a", b"2", cas=1)) == 0
-    assert world.do(PutKey("a", b"2", cas=2)) == 1
-    assert world.do(DropKey("a", cas=2)) == 0
-    assert world.at("a").revision == 5
-    assert world.do(DropKey("a", cas=5)) == 1
-    assert world.do(DropKey("a", cas=5)) == 1  # it is gone already
+    assert harness.apply(PutKey("a", b"1", cas=5)) == 0
+    assert harness.apply(PutKey("a", b"1", cas=0)) == 1
+    assert harness.apply(PutKey("a", b"2", cas=0)) == 0
+    assert harness.apply(PutKey("a", b"2", cas=1)) == 0
+    assert harness.apply(PutKey("a", b"2", cas=2)) == 1
+    assert harness.apply(DropKey("a", cas=2)) == 0
+    assert harness.pair("a").revision == 5
+    assert harness.apply(DropKey("a", cas=5)) == 1
+    assert harness.apply(DropKey("a", cas=5)) == 1  # Dropping a missing key succeeds.
 
 
-def test_one_holder_at_a_time_has_a_key() -> None:
-    world = World()
-    one, two = world.holder("one"), world.holder("two")
+def test_lock_has_one_holder() -> None:
+    harness = KeyHarness()
+    one, two = harness.open_session("one"), harness.open_session("two")
 
-    assert world.do(PutKey("lock", b"", acquire=one)) == 1
-    assert world.do(PutKey("lock", b"", acquire=two)) == 0
-    assert world.do(PutKey("lock", b"mine", acquire=one)) == 1  # again, and anew
-    assert world.at("lock").lock_index == 1
-    assert world.do(PutKey("lock", b"stolen")) == 1  # locks are advisory
-    assert (world.at("lock").holder, world.at("lock").lock_index) == (one, 1)
-    assert world.do(PutKey("lock", b"", release=two)) == 0
-    assert world.do(PutKey("lock", b"", release=one)) == 1
-    assert world.do(PutKey("lock", b"", acquire=two)) == 1
-    assert (world.at("lock").holder, world.at("lock").lock_index) == (two, 2)
+    assert harness.apply(PutKey("lock", b"", acquire=one)) == 1
+    assert harness.apply(PutKey("lock", b"", acquire=two)) == 0
+    assert harness.apply(PutKey("lock", b"mine", acquire=one)) == 1  # The holder may repeat this.
+    assert harness.pair("lock").lock_index == 1
+    assert harness.apply(PutKey("lock", b"stolen")) == 1  # Locks are advisory.
+    assert (harness.pair("lock").holder, harness.pair("lock").lock_index) == (one, 1)
+    assert harness.apply(PutKey("lock", b"", release=two)) == 0
+    assert harness.apply(PutKey("lock", b"", release=one)) == 1
+    assert harness.apply(PutKey("lock", b"", acquire=two)) == 1
+    assert (harness.pair("lock").holder, harness.pair("lock").lock_index) == (two, 2)
 
 
 def test_unknown_lock_session_cannot_acquire_a_key() -> None:
-    world = World()
+    harness = KeyHarness()
 
-    outcome = world.do(PutKey("lock", b"", acquire="nobody"))
+    outcome = harness.apply(PutKey("lock", b"", acquire="unknown"))
 
     assert isinstance(outcome, Refused)
     assert outcome.code == UnknownLockSession.code
-    assert world.do(PutKey("lock", b"", release="nobody")) == 0
+    assert harness.apply(PutKey("lock", b"", release="unknown")) == 0
 
 
-def test_a_holder_that_ends_lets_its_keys_go_and_holds_them_back_for_its_lock_delay() -> None:
-    world = World()
-    one, two = world.holder("one", delay_ms=5_000), world.holder("two")
-    world.do(PutKey("lock", b"x", acquire=one))
+def test_closed_session_releases_keys_after_the_lock_delay() -> None:
+    harness = KeyHarness()
+    one, two = harness.open_session("one", delay_ms=5_000), harness.open_session("two")
+    harness.apply(PutKey("lock", b"x", acquire=one))
 
-    assert world.do(CloseLockSession(one)) == 1
-    assert world.touched == ["lock"]
-    assert world.applied.touched is not None
-    assert world.applied.touched.lock_sessions
-    assert (world.at("lock").value, world.at("lock").holder) == (b"x", "")
-    assert world.do(CloseLockSession(one)) == 0
+    assert harness.apply(CloseLockSession(one)) == 1
+    assert harness.touched == ["lock"]
+    assert harness.applied.touched is not None
+    assert harness.applied.touched.lock_sessions
+    assert (harness.pair("lock").value, harness.pair("lock").holder) == (b"x", "")
+    assert harness.apply(CloseLockSession(one)) == 0
 
-    world.stamp_ms += 4_999
-    assert world.do(PutKey("lock", b"", acquire=two)) == 0
-    world.stamp_ms += 1
-    assert world.do(PutKey("lock", b"", acquire=two)) == 1
+    harness.stamp_ms += 4_999
+    assert harness.apply(PutKey("lock", b"", acquire=two)) == 0
+    harness.stamp_ms += 1
+    assert harness.apply(PutKey("lock", b"", acquire=two)) == 1
 
 
-def test_restored_catalog_orders_lock_delays_like_the_live_one() -> None:
-    def close(world: World, holder: str, key: str, delay_ms: int) -> None:
-        opened = world.holder(holder, delay_ms=delay_ms)
-        world.do(PutKey(key, b"", acquire=opened))
-        world.do(CloseLockSession(opened))
+def test_lock_delay_order_survives_a_snapshot() -> None:
+    def close(harness: KeyHarness, holder: str, key: str, delay_ms: int) -> None:
+        opened = harness.open_session(holder, delay_ms=delay_ms)
+        harness.apply(PutKey(key, b"", acquire=opened))
+        harness.apply(CloseLockSession(opened))
 
-    live, read_back = World(), World()
+    live, restored = KeyHarness(), KeyHarness()
     close(live, "one", "a", 1_000)
     close(live, "two", "b", 5_000)
-    live.stamp_ms = read_back.stamp_ms = 3_000  # that of "a" is over, and no snapshot has it
-    live.do(PutKey("c", b""))
-    read_back.catalog = load(dump(live.catalog))
+    live.stamp_ms = restored.stamp_ms = 3_000  # The snapshot omits the ended delay of "a".
+    live.apply(PutKey("c", b""))
+    restored.catalog = load(dump(live.catalog))
 
     close(live, "three", "a", 5_000)
-    close(read_back, "three", "a", 5_000)
+    close(restored, "three", "a", 5_000)
 
-    assert digest(read_back.catalog) == digest(live.catalog)
-
-
-def test_a_key_that_was_released_is_not_held_back() -> None:
-    world = World()
-    one, two = world.holder("one", delay_ms=5_000), world.holder("two")
-    world.do(PutKey("lock", b"", acquire=one))
-    world.do(PutKey("lock", b"", release=one))
-
-    assert world.do(PutKey("lock", b"", acquire=two)) == 1
+    assert digest(restored.catalog) == digest(live.catalog)
 
 
-def test_a_holder_may_take_its_keys_with_it() -> None:
-    world = World()
-    one = world.holder("one", behavior="delete")
-    world.do(PutKey("a", b"", acquire=one), PutKey("b", b"", acquire=one), PutKey("c", b""))
+def test_released_key_has_no_lock_delay() -> None:
+    harness = KeyHarness()
+    one, two = harness.open_session("one", delay_ms=5_000), harness.open_session("two")
+    harness.apply(PutKey("lock", b"", acquire=one))
+    harness.apply(PutKey("lock", b"", release=one))
 
-    world.do(CloseLockSession(one))
-
-    assert [pair.key for pair in world.catalog.keys.under("")] == ["c"]
-    assert world.catalog.keys.revision_under("a") == 3
+    assert harness.apply(PutKey("lock", b"", acquire=two)) == 1
 
 
-def leased(holder: str) -> list[Command]:
+def test_delete_behavior_removes_the_held_keys() -> None:
+    harness = KeyHarness()
+    one = harness.open_session("one", behavior="delete")
+    harness.apply(PutKey("a", b"", acquire=one), PutKey("b", b"", acquire=one), PutKey("c", b""))
+
+    harness.apply(CloseLockSession(one))
+
+    assert [pair.key for pair in harness.catalog.keys.under("")] == ["c"]
+    assert harness.catalog.keys.revision_under("a") == 3
+
+
+def open_with_lease(holder: str) -> list[Command]:
     return [
         Attach(session_of(holder), "n-1", 10_000, 10_000),
         OpenLockSession(holder, "", "n", 10_000, "release", 0),
     ]
 
 
-def test_a_holder_with_a_lease_ends_with_its_session() -> None:
+def test_lock_session_ends_with_its_lease() -> None:
     for number, make_end in enumerate((Expire, lambda session, _: Detach(session))):
-        world = World()
-        world.do(*leased("one"))
-        world.do(PutKey("lock", b"", acquire="one"))
-        session = world.catalog.sessions.find(session_of("one"))
+        harness = KeyHarness()
+        harness.apply(*open_with_lease("one"))
+        harness.apply(PutKey("lock", b"", acquire="one"))
+        session = harness.catalog.sessions.find(session_of("one"))
         assert session is not None
 
-        world.do(Expire(session.id, session.attachment - 1))  # of an earlier connection
-        assert world.at("lock").holder == "one"
-        world.do(make_end(session.id, session.attachment))
+        harness.apply(Expire(session.id, session.attachment - 1))  # An outdated attachment.
+        assert harness.pair("lock").holder == "one"
+        harness.apply(make_end(session.id, session.attachment))
 
-        assert world.at("lock").holder == "", number
-        assert len(world.catalog.lock_sessions) == 0
-        assert world.touched == ["lock"]
-
-
-def test_a_holder_that_is_closed_ends_its_session() -> None:
-    world = World()
-    world.do(*leased("one"))
-
-    assert world.do(CloseLockSession("one")) == 1
-
-    assert world.catalog.sessions.find(session_of("one")) is None
+        assert harness.pair("lock").holder == "", number
+        assert len(harness.catalog.lock_sessions) == 0
+        assert harness.touched == ["lock"]
 
 
-def test_a_lease_needs_a_session_and_an_id_is_taken_once() -> None:
-    world = World()
+def test_closing_a_lock_session_ends_its_lease() -> None:
+    harness = KeyHarness()
+    harness.apply(*open_with_lease("one"))
 
-    assert isinstance(world.do(leased("one")[1]), Refused)
-    assert isinstance(world.do(*leased("one")), int)
-    assert isinstance(world.do(*leased("one")), Refused)
-    assert isinstance(world.do(OpenLockSession("", "", "n", 0, "release", 0)), Refused)
-    assert len(world.catalog.lock_sessions) == 1
+    assert harness.apply(CloseLockSession("one")) == 1
+
+    assert harness.catalog.sessions.find(session_of("one")) is None
 
 
-def test_holders_are_bounded() -> None:
-    world = World()
+def test_lock_session_needs_a_lease_and_a_new_id() -> None:
+    harness = KeyHarness()
+
+    assert isinstance(harness.apply(open_with_lease("one")[1]), Refused)
+    assert isinstance(harness.apply(*open_with_lease("one")), int)
+    assert isinstance(harness.apply(*open_with_lease("one")), Refused)
+    assert isinstance(harness.apply(OpenLockSession("", "", "n", 0, "release", 0)), Refused)
+    assert len(harness.catalog.lock_sessions) == 1
+
+
+def test_lock_sessions_are_limited() -> None:
+    harness = KeyHarness()
     opened: list[Command] = [
         OpenLockSession(f"h-{number}", "", "n", 0, "release", 0)
         for number in range(LOCK_SESSIONS_MAX + 1)
     ]
 
-    assert isinstance(world.do(*opened), Refused)
-    assert len(world.catalog.lock_sessions) == LOCK_SESSIONS_MAX
+    assert isinstance(harness.apply(*opened), Refused)
+    assert len(harness.catalog.lock_sessions) == LOCK_SESSIONS_MAX
 
 
-def test_a_transaction_is_done_whole() -> None:
-    world = World()
-    one = world.holder("one")
-    world.do(PutKey("a/1", b"1"), PutKey("a/2", b"2"))
+def test_transaction_applies_all_operations() -> None:
+    harness = KeyHarness()
+    one = harness.open_session("one")
+    harness.apply(PutKey("a/1", b"1"), PutKey("a/2", b"2"))
 
-    done = world.transact(
+    done = harness.transact(
         CheckKey("new"),
         CheckKey("a/1", revision=2),
         PutKey("new", b"n", 3),
@@ -287,17 +287,17 @@ def test_a_transaction_is_done_whole() -> None:
         Pair("a/2", b"2", 0, 0, "", 2, 2),
         Pair("none", b"", 0, 0, "", 0, 0),
     ]
-    assert set(world.touched) == {"new", "lock", "a/1"}
-    assert [pair.key for pair in world.catalog.keys.under("")] == ["a/2", "lock", "new"]
+    assert set(harness.touched) == {"new", "lock", "a/1"}
+    assert [pair.key for pair in harness.catalog.keys.under("")] == ["a/2", "lock", "new"]
 
 
-def test_a_transaction_of_which_a_part_misses_does_nothing_and_says_what_missed() -> None:
-    world = World()
-    one, two = world.holder("one"), world.holder("two")
-    world.do(PutKey("a", b"1"), PutKey("lock", b"", acquire=one))
-    before = list(world.catalog.keys.under(""))
+def test_failed_transaction_only_reports_its_misses() -> None:
+    harness = KeyHarness()
+    one, two = harness.open_session("one"), harness.open_session("two")
+    harness.apply(PutKey("a", b"1"), PutKey("lock", b"", acquire=one))
+    before = list(harness.catalog.keys.under(""))
 
-    done = world.transact(
+    done = harness.transact(
         PutKey("new", b""),
         PutKey("a", b"", cas=1),
         DropKey("a", cas=1),
@@ -308,7 +308,7 @@ def test_a_transaction_of_which_a_part_misses_does_nothing_and_says_what_missed(
         CheckKey("a", revision=1),
         CheckKey("lock", holder=two),
         CheckKey("none", revision=1),
-        PutKey("b", b"", acquire="nobody"),
+        PutKey("b", b"", acquire="unknown"),
         DropKey("", is_prefix=True),
     )
 
@@ -323,47 +323,47 @@ def test_a_transaction_of_which_a_part_misses_does_nothing_and_says_what_missed(
         (7, Miss("revision", "3")),
         (8, Miss("holder", one)),
         (9, Miss("missing")),
-        (10, Miss("unknown-holder", "nobody")),
+        (10, Miss("unknown-holder", "unknown")),
     ]
-    assert list(world.catalog.keys.under("")) == before
-    assert world.applied.touched is None
+    assert list(harness.catalog.keys.under("")) == before
+    assert harness.applied.touched is None
 
 
-def test_a_transaction_is_bounded() -> None:
-    world = World()
+def test_transaction_size_is_limited() -> None:
+    harness = KeyHarness()
     for number in range(3):
-        world.do(PutKey(f"k{number}", bytes(READ_BYTES_MAX // 2)))
+        harness.apply(PutKey(f"k{number}", bytes(READ_BYTES_MAX // 2)))
 
-    many = world.transact(*[PutKey(f"n{number}", b"") for number in range(OPERATIONS_MAX + 1)])
-    large = world.transact(PutKey("n", b""), ReadKey("k", is_prefix=True))
-    several = world.transact(ReadKey("k0"), ReadKey("k1"))
+    many = harness.transact(*[PutKey(f"n{number}", b"") for number in range(OPERATIONS_MAX + 1)])
+    large = harness.transact(PutKey("n", b""), ReadKey("k", is_prefix=True))
+    several = harness.transact(ReadKey("k0"), ReadKey("k1"))
 
     assert many.missed == [(OPERATIONS_MAX, Miss("too-large"))]
     assert large.missed == [(1, Miss("too-large"))]
     assert several.missed == [(1, Miss("too-large"))]
-    assert world.find("n") is None
+    assert harness.find("n") is None
 
 
-def test_a_transaction_removes_a_tree_and_writes_into_it_again() -> None:
-    world = World()
-    world.do(PutKey("a/1", b""), PutKey("a/2", b""), PutKey("b", b""))
+def test_transaction_can_write_below_a_dropped_prefix() -> None:
+    harness = KeyHarness()
+    harness.apply(PutKey("a/1", b""), PutKey("a/2", b""), PutKey("b", b""))
 
-    world.transact(DropKey("a/", is_prefix=True), PutKey("a/3", b""))
+    harness.transact(DropKey("a/", is_prefix=True), PutKey("a/3", b""))
 
-    assert [pair.key for pair in world.catalog.keys.under("")] == ["a/3", "b"]
-    assert world.at("a/3").created == 2
-    assert set(world.touched) == {"a/1", "a/2", "a/3"}
+    assert [pair.key for pair in harness.catalog.keys.under("")] == ["a/3", "b"]
+    assert harness.pair("a/3").created == 2
+    assert set(harness.touched) == {"a/1", "a/2", "a/3"}
 
 
-def test_the_latest_events_are_kept() -> None:
-    world = World()
+def test_only_the_latest_events_are_retained() -> None:
+    harness = KeyHarness()
 
     for number in range(EVENTS_MAX + 3):
-        assert world.do(FireEvent(f"id-{number}", "deploy", b"now")) == number + 1
-    assert world.applied.touched is not None
-    assert world.applied.touched.events
+        assert harness.apply(FireEvent(f"id-{number}", "deploy", b"now")) == number + 1
+    assert harness.applied.touched is not None
+    assert harness.applied.touched.events
 
-    events = world.catalog.events.latest
+    events = harness.catalog.events.latest
     assert [event.number for event in events] == list(range(4, EVENTS_MAX + 4))
 
 
@@ -409,81 +409,81 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
 )
 
 
-class Naive:
-    """The same, as plainly as it can be said: of each key its value, flags, holder and numbers."""
+class KeyModel:
+    """A simple reference implementation of keys and locks."""
 
     def __init__(self) -> None:
         self.keys: dict[str, dict[str, Any]] = {}
         self.holders: dict[str, OpenLockSession] = {}
         self.held_back: dict[str, int] = {}
 
-    def put(self, it: PutKey, revision: int, now_ms: int) -> bool:
-        entry = self.keys.get(it.key)
-        if it.cas >= 0 and it.cas != (entry["revision"] if entry else 0):
+    def put(self, command: PutKey, revision: int, now_ms: int) -> bool:
+        entry = self.keys.get(command.key)
+        if command.cas >= 0 and command.cas != (entry["revision"] if entry else 0):
             return False
         new = dict(entry) if entry else {"locks": 0, "holder": "", "created": revision}
-        new.update(value=it.value, flags=it.flags)
-        if it.acquire and new["holder"] != it.acquire:
-            if it.acquire not in self.holders or new["holder"]:
+        new.update(value=command.value, flags=command.flags)
+        if command.acquire and new["holder"] != command.acquire:
+            if command.acquire not in self.holders or new["holder"]:
                 return False
-            if self.held_back.get(it.key, 0) > now_ms:
+            if self.held_back.get(command.key, 0) > now_ms:
                 return False
-            new.update(holder=it.acquire, locks=new["locks"] + 1)
-        if it.release:
-            if new["holder"] != it.release:
+            new.update(holder=command.acquire, locks=new["locks"] + 1)
+        if command.release:
+            if new["holder"] != command.release:
                 return False
             new["holder"] = ""
         if new != entry:
             new["revision"] = revision
-            self.keys[it.key] = new
+            self.keys[command.key] = new
         return True
 
-    def drop(self, it: DropKey) -> bool:
-        if it.is_prefix:
-            self.keys = {k: v for k, v in self.keys.items() if not k.startswith(it.key)}
-        elif it.key in self.keys:
-            if it.cas >= 0 and self.keys[it.key]["revision"] != it.cas:
+    def drop(self, command: DropKey) -> bool:
+        if command.is_prefix:
+            self.keys = {k: v for k, v in self.keys.items() if not k.startswith(command.key)}
+        elif command.key in self.keys:
+            if command.cas >= 0 and self.keys[command.key]["revision"] != command.cas:
                 return False
-            del self.keys[it.key]
+            del self.keys[command.key]
         return True
 
-    def check(self, it: CheckKey) -> bool:
-        entry = self.keys.get(it.key)
-        if it.revision < 0 and it.holder is None:
+    def check(self, command: CheckKey) -> bool:
+        entry = self.keys.get(command.key)
+        if command.revision < 0 and command.holder is None:
             return entry is None
         if entry is None:
             return False
-        fits = it.revision < 0 or it.revision == entry["revision"]
-        return fits and (it.holder is None or it.holder == entry["holder"])
+        fits = command.revision < 0 or command.revision == entry["revision"]
+        return fits and (command.holder is None or command.holder == entry["holder"])
 
-    def operate(self, it: Operation, revision: int, now_ms: int) -> bool:
-        match it:
+    def operate(self, command: Operation, revision: int, now_ms: int) -> bool:
+        match command:
             case PutKey():
-                return self.put(it, revision, now_ms)
+                return self.put(command, revision, now_ms)
             case DropKey():
-                return self.drop(it)
+                return self.drop(command)
             case CheckKey():
-                return self.check(it)
+                return self.check(command)
             case ReadKey():
-                return it.is_prefix or it.may_miss or it.key in self.keys
+                return command.is_prefix or command.may_miss or command.key in self.keys
             case _:
-                raise AssertionError(it)
+                raise AssertionError(command)
 
-    def apply(self, it: Command, revision: int, now_ms: int) -> None:
-        match it:
+    def apply(self, command: Command, revision: int, now_ms: int) -> None:
+        match command:
             case PutKey() | DropKey():
-                self.operate(it, revision, now_ms)
+                self.operate(command, revision, now_ms)
             case Transact():
                 before = dict(self.keys)
-                done = [self.operate(each, revision, now_ms) for each in it.operations]
+                done = [self.operate(each, revision, now_ms) for each in command.operations]
                 if not all(done):
                     self.keys = before
             case OpenLockSession():
-                self.holders.setdefault(it.id, it)
+                self.holders.setdefault(command.id, command)
             case CloseLockSession():
-                holder = self.holders.pop(it.id, None)
+                holder = self.holders.pop(command.id, None)
                 for key, entry in list(self.keys.items()):
-                    if holder is not None and entry["holder"] == it.id:
+                    if holder is not None and entry["holder"] == command.id:
                         if holder.lock_delay_ms:
                             self.held_back[key] = now_ms + holder.lock_delay_ms
                         if holder.behavior == "delete":
@@ -491,19 +491,19 @@ class Naive:
                         else:
                             self.keys[key] = {**entry, "holder": "", "revision": revision}
             case _:
-                raise AssertionError(it)
+                raise AssertionError(command)
 
 
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from([0, 10, 60]), COMMANDS), max_size=25))
-def test_the_keyspace_does_what_the_plain_one_does(steps: list[tuple[int, Command]]) -> None:
-    catalog, naive, now_ms = Catalog(), Naive(), 1_000
+def test_keys_match_the_reference_model(steps: list[tuple[int, Command]]) -> None:
+    catalog, model, now_ms = Catalog(), KeyModel(), 1_000
     shown: dict[str, tuple[object, int]] = {}
 
     for revision, (wait_ms, command) in enumerate(steps, 1):
         now_ms += wait_ms
         applied = apply_entry(catalog, revision, LogBatch(now_ms, [[command]]))
-        naive.apply(command, revision, now_ms)
+        model.apply(command, revision, now_ms)
 
         pairs = list(catalog.keys.under(""))
         assert {
@@ -516,7 +516,7 @@ def test_the_keyspace_does_what_the_plain_one_does(steps: list[tuple[int, Comman
                 "revision": pair.revision,
             }
             for pair in pairs
-        } == naive.keys
+        } == model.keys
         for key in ("a", "a/1", "a/2", "b"):
             found = catalog.keys.find(key)
             if (found, found and found.revision) != shown.get(key, (None, None)):
@@ -529,26 +529,26 @@ def test_the_keyspace_does_what_the_plain_one_does(steps: list[tuple[int, Comman
     assert digest(load(dump(catalog))) == digest(catalog)
 
 
-# What a holder depends on
+# Lock sessions that depend on checks
 
 
 WEB = Instance("web", "web-1", "10.0.0.1", 80, node="n")
 
 
-def checked(world: World, status: str = "passing") -> None:
-    world.do(
+def add_checks(harness: KeyHarness, status: str = "passing") -> None:
+    harness.apply(
         Register(WEB),
         PutCheck("web", "web-1", "", Check("service:web"), status),  # type: ignore[arg-type]
         PutCheck("", "", "n", Check("disk"), "passing"),
     )
 
 
-def dependent(world: World) -> None:
+def lock_with_checks(harness: KeyHarness) -> None:
     opened = OpenLockSession(
         "h", "", "n", 0, "release", 0, ("serfHealth", "disk"), ("service:web",)
     )
-    assert isinstance(world.do(opened), int)
-    world.do(PutKey("lock", b"", acquire="h"))
+    assert isinstance(harness.apply(opened), int)
+    harness.apply(PutKey("lock", b"", acquire="h"))
 
 
 @pytest.mark.parametrize(
@@ -562,57 +562,57 @@ def dependent(world: World) -> None:
         Register(Instance("web", "web-1", "10.0.0.1", 80, node="other")),
     ],
 )
-def test_a_holder_ends_with_a_check_that_it_depends_on(end: Command) -> None:
-    world = World()
-    checked(world)
-    dependent(world)
+def test_failed_check_ends_a_dependent_lock_session(end: Command) -> None:
+    harness = KeyHarness()
+    add_checks(harness)
+    lock_with_checks(harness)
 
     for harmless in (
         ReportCheck("web", "web-1", "", "service:web", "warning"),
         ReportCheck("", "", "n", "disk", "passing", "fine"),
         PutCheck("", "", "n", Check("another"), "critical"),
     ):
-        world.do(harmless)
-        assert world.at("lock").holder == "h"
-    world.do(end)
+        harness.apply(harmless)
+        assert harness.pair("lock").holder == "h"
+    harness.apply(end)
 
-    assert world.at("lock").holder == ""
-    assert world.touched == ["lock"]
-    assert len(world.catalog.lock_sessions) == 0
-    assert not world.catalog.lock_sessions.dependent
+    assert harness.pair("lock").holder == ""
+    assert harness.touched == ["lock"]
+    assert len(harness.catalog.lock_sessions) == 0
+    assert not harness.catalog.lock_sessions.dependent
 
 
-def test_a_holder_is_not_opened_on_a_check_that_is_critical_or_missing() -> None:
-    world = World()
+def test_lock_session_needs_healthy_checks() -> None:
+    harness = KeyHarness()
     opened = OpenLockSession("h", "", "n", 0, "release", 0, (), ("service:web",))
 
-    assert isinstance(world.do(opened), Refused)
-    checked(world, "critical")
-    assert isinstance(world.do(opened), Refused)
-    world.do(ReportCheck("web", "web-1", "", "service:web", "passing"))
-    assert isinstance(world.do(opened), int)
+    assert isinstance(harness.apply(opened), Refused)
+    add_checks(harness, "critical")
+    assert isinstance(harness.apply(opened), Refused)
+    harness.apply(ReportCheck("web", "web-1", "", "service:web", "passing"))
+    assert isinstance(harness.apply(opened), int)
 
 
-def test_a_node_takes_its_holders_with_it() -> None:
-    world = World()
-    world.do(PutNode(NodeEntry("n", "10.0.0.1")))
-    world.holder("h")
-    world.do(*leased("leased"))
-    world.do(PutKey("lock", b"", acquire="h"))
+def test_dropping_a_node_ends_its_lock_sessions() -> None:
+    harness = KeyHarness()
+    harness.apply(PutNode(NodeEntry("n", "10.0.0.1")))
+    harness.open_session("h")
+    harness.apply(*open_with_lease("leased"))
+    harness.apply(PutKey("lock", b"", acquire="h"))
 
-    world.do(DropNode("n"))
+    harness.apply(DropNode("n"))
 
-    assert len(world.catalog.lock_sessions) == 0
-    assert world.catalog.sessions.find(session_of("leased")) is None
-    assert world.at("lock").holder == ""
+    assert len(harness.catalog.lock_sessions) == 0
+    assert harness.catalog.sessions.find(session_of("leased")) is None
+    assert harness.pair("lock").holder == ""
 
 
 def test_lock_session_check_dependencies_survive_a_snapshot() -> None:
-    world = World()
-    checked(world)
-    dependent(world)
+    harness = KeyHarness()
+    add_checks(harness)
+    lock_with_checks(harness)
 
-    world.catalog = load(dump(world.catalog))
-    world.do(ReportCheck("", "", "n", "disk", "critical"))
+    harness.catalog = load(dump(harness.catalog))
+    harness.apply(ReportCheck("", "", "n", "disk", "critical"))
 
-    assert world.at("lock").holder == ""
+    assert harness.pair("lock").holder == ""

@@ -1,9 +1,11 @@
+"""The key table: ordering, prefixes, tombstones and copy-on-write."""
+
 import random
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._server.catalog.tables.keys import GRAVES_MAX, PAIR_BYTES, KeyTable, Pair
+from waypost._server.catalog.tables.keys import PAIR_BYTES, TOMBSTONES_MAX, KeyTable, Pair
 
 
 def pair(key: str, revision: int, holder: str = "", value: bytes = b"v") -> Pair:
@@ -14,7 +16,7 @@ def listed(keys: KeyTable, prefix: str = "") -> list[str]:
     return [each.key for each in keys.under(prefix)]
 
 
-def test_keys_are_listed_in_the_order_of_their_bytes() -> None:
+def test_keys_are_listed_in_byte_order() -> None:
     keys = KeyTable()
     given_keys = ["b", "a/b", "a", "é", "a/", "\U0001f600", "\uffff", "B", "a/b/c", ""]
     for number, key in enumerate(given_keys, 1):
@@ -25,7 +27,7 @@ def test_keys_are_listed_in_the_order_of_their_bytes() -> None:
     assert listed(keys, "c") == []
 
 
-def test_thousands_of_keys_in_pieces_are_found_listed_and_removed() -> None:
+def test_keys_in_many_chunks_are_found_and_removed() -> None:
     keys, rng, naive = KeyTable(), random.Random(3), dict[str, Pair]()
     for revision in range(1, 9_000):
         key = f"{rng.randrange(40):02}/{rng.randrange(400)}"
@@ -65,17 +67,17 @@ def test_chunks_being_read_are_isolated_from_later_writes() -> None:
     assert [each for chunk in chunks for each in chunk] == before
 
 
-def test_forgotten_graves_hold_the_revision_of_every_prefix_up() -> None:
+def test_forgotten_tombstones_raise_every_prefix_revision() -> None:
     keys = KeyTable()
     keys.put(pair("kept", 1))
-    for number in range(GRAVES_MAX + 1):
+    for number in range(TOMBSTONES_MAX + 1):
         keys.put(pair(f"gone/{number}", 2 + 2 * number))
         keys.drop(f"gone/{number}", 3 + 2 * number)
 
-    assert keys.forgotten == 3 + 2 * (GRAVES_MAX // 64 - 1)
+    assert keys.forgotten == 3 + 2 * (TOMBSTONES_MAX // 64 - 1)
     assert keys.revision_under("kept") == keys.forgotten
-    assert keys.revision_under("gone/0") == keys.revision  # its grave is among the forgotten
-    assert len(keys.graves()) <= GRAVES_MAX
+    assert keys.revision_under("gone/0") == keys.revision  # Its tombstone was forgotten.
+    assert len(keys.tombstones()) <= TOMBSTONES_MAX
 
 
 KEY_NAMES = ["a", "a/", "a/x", "a/x/1", "a/x/2", "a/y", "b", "b/x", "ab"]
@@ -96,7 +98,7 @@ def content_of(keys: KeyTable, prefix: str) -> tuple[Pair, ...]:
 
 
 @given(STEPS)
-def test_the_revision_of_a_prefix_never_goes_back_and_misses_no_change(
+def test_prefix_revision_rises_with_every_change(
     steps: list[tuple[str, str]],
 ) -> None:
     keys = KeyTable()

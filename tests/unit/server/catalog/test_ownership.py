@@ -104,7 +104,7 @@ def with_identities() -> Catalog:
         st.tuples(st.sampled_from("ab"), st.lists(commands, min_size=1, max_size=3)), min_size=10
     )
 )
-def test_every_object_has_an_owner_within_quota_and_is_removed_on_revocation(
+def test_owners_stay_consistent_and_within_quota(
     writes: list[tuple[str, list[Command]]],
 ) -> None:
     catalog, restored = with_identities(), with_identities()
@@ -127,10 +127,10 @@ def test_every_object_has_an_owner_within_quota_and_is_removed_on_revocation(
     assert not catalog.lock_sessions.all()
 
 
-def test_an_admin_who_changes_an_instance_does_not_take_it_along() -> None:
+def test_admins_update_keeps_the_owner() -> None:
     catalog = with_identities()
     write(catalog, "a", Register(Instance("s", "x", "h", 1)))
-    write(catalog, "b", Register(Instance("s", "x", "h", 1, zone="mended")), quota=None)
+    write(catalog, "b", Register(Instance("s", "x", "h", 1, zone="corrected")), quota=None)
 
     assert write(catalog, OPERATOR, RevokeIdentity("b"), RevokeIdentity("a")) == [0, 1]
 

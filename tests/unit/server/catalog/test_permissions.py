@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ActFor,
@@ -71,8 +72,6 @@ from waypost.model import Attachment, Instance
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)
 OWN = session_of("me", "s")
 LOCK_SESSION = lock_session_id_of("me", b"0123456789")
-ANYTHING = "any registered"
-"""Stands for an identity that has a token, whatever it may do."""
 RULE = TrustRule("prod", "https://issuer", "waypost", "me", Grants())
 CHECK = Check("c", "ttl", ttl_ms=1_000)
 
@@ -104,7 +103,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     OnNode: (OnNode("set", NodeEntry("n", "10.0.0.1")), {"operate *"}),
     OnService: (OnService("set", "n", ("o-1",), INSTANCE), {"operate *"}),
     OnCheck: (OnCheck("set", "n", CHECK), {"operate *"}),
-    # Nodes give these of their own accord.
+    # Only nodes write these commands.
     Suspect: (Suspect(OWN, Attachment(1)), set()),
     Expire: (Expire(OWN, Attachment(1)), set()),
     Sweep: (Sweep(), set()),
@@ -113,7 +112,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     ExpireCredentials: (ExpireCredentials(), set()),
     LogOut: (LogOut("ann", 1, 1), set()),
     ActFor: (ActFor("ann", 1), set()),
-    # Admins decide who may do what.
+    # Only admins manage access.
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
     AddCredential: (AddCredential("ann", b"", 0), set()),
     RevokeIdentity: (RevokeIdentity("ann"), set()),
@@ -131,33 +130,8 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     AdmitNode: (AdmitNode(b"k", "b"), set()),
     DismissNode: (DismissNode(b"k", "b", 1), set()),
 }
-"""Of each command one, and which grants are enough for it."""
+"""A sample of each command, and the grants that each suffice to run it."""
 
-REQUESTS: dict[int, set[str]] = {
-    wire.RESOLVE: {"resolve orders", "register orders", "operate orders"},
-    wire.WATCH: {"resolve orders", "register orders", "operate orders"},
-    wire.EXPIRED: {"resolve orders", "register orders", "operate orders"},
-    wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
-    wire.CHECKS: {"register orders", "operate orders"},
-    wire.DRAIN: {"register orders", "operate orders"},
-    wire.VERIFY: {"register orders", "operate orders"},
-    wire.LOAD: {"register orders", "operate orders"},
-    **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
-    wire.CLUSTER: set(),
-    wire.BACKUP: set(),
-    wire.ACCESS: set(),
-    wire.AUDIT: set(),
-    wire.SIGHTINGS: set(),
-    wire.LOGIN: {ANYTHING},
-    # What these tell is filtered, is the connection's own, or is asked for command by command.
-    **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
-    **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},
-    **{
-        kind: {ANYTHING}
-        for kind in (wire.INSPECT, wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)
-    },
-}
-"""Of each request, which grants are enough to send it about the service ``orders``."""
 GRANTS = [
     *(
         f"{permission} {service}"
@@ -179,7 +153,7 @@ def identity(*grants: str, name: str = "me") -> Identity:
 @pytest.mark.parametrize(
     "kind", [*get_args(Command), *get_args(Operation)], ids=lambda k: k.__name__
 )
-def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[Any]) -> None:
+def test_command_needs_its_grant_or_an_admin(kind: type[Any]) -> None:
     command, enough = COMMANDS[kind]
 
     assert may(Identity("ann", Grants(admin=True), 1), command)
@@ -207,7 +181,7 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
         and number < wire.WELCOME
     ],
 )
-def test_a_native_request_is_for_those_who_were_granted_it_and_for_admins(kind: int) -> None:
+def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     enough = REQUESTS[kind]
     viewer = Identity("me", Grants(viewer=True), 1)
     reads = wire.RESOLVE, wire.WATCH, wire.EXPIRED, wire.CHECKS, wire.CLUSTER, wire.ACCESS
@@ -226,7 +200,7 @@ def test_watching_all_services_requires_a_wildcard_grant() -> None:
 
 
 @pytest.mark.parametrize("field", ["vipAddress", "secureVipAddress"])
-def test_no_instance_answers_for_another_service_by_a_further_name(field: str) -> None:
+def test_eureka_alias_needs_a_register_grant(field: str) -> None:
     instance = Instance("pay", "p-1", "10.0.0.1", 80, meta={f"eureka.{field}": "pay,ORDERS"})
 
     assert not may(identity("register pay"), Register(instance))
@@ -234,13 +208,13 @@ def test_no_instance_answers_for_another_service_by_a_further_name(field: str) -
 
 
 @pytest.mark.parametrize("session", [session_of("you", "s"), "s", "lease:orders/o-1", "holder:1"])
-def test_to_know_the_id_of_a_session_is_of_no_use(session: str) -> None:
-    who = identity("register pay")
+def test_session_of_another_identity_is_denied(session: str) -> None:
+    principal = identity("register pay")
     instance = msgspec.structs.replace(INSTANCE, service="pay")
 
-    assert not may(who, Register(instance, session))
-    assert not may(who, Attach(session, "a", 1, 1))
-    assert not may(who, Detach(session))
+    assert not may(principal, Register(instance, session))
+    assert not may(principal, Attach(session, "a", 1, 1))
+    assert not may(principal, Detach(session))
 
 
 def test_anonymous_session_requires_a_register_grant() -> None:
@@ -251,17 +225,17 @@ def test_anonymous_session_requires_a_register_grant() -> None:
 
 
 @given(st.binary(min_size=10, max_size=10), st.sampled_from(["you", "", "m"]))
-def test_a_lock_session_is_of_use_to_its_own_identity_alone(random: bytes, other: str) -> None:
+def test_lock_session_of_another_identity_is_denied(random: bytes, other: str) -> None:
     known, own = lock_session_id_of("me", random), lock_session_id_of(other, random)
-    who = identity("keys ci/*", name=other)
+    principal = identity("keys ci/*", name=other)
 
     for session in (known, "1", ""):
-        assert not may(who, CloseLockSession(session))
-        assert not may(who, Attach(f"holder:{session}", "a", 1, 1))
-    assert not may(who, PutKey("ci/a", b"", acquire=known))
-    assert not may(who, PutKey("ci/a", b"", release=known))
-    assert may(who, PutKey("ci/a", b"", acquire=own))
-    assert may(who, CloseLockSession(own))
+        assert not may(principal, CloseLockSession(session))
+        assert not may(principal, Attach(f"holder:{session}", "a", 1, 1))
+    assert not may(principal, PutKey("ci/a", b"", acquire=known))
+    assert not may(principal, PutKey("ci/a", b"", release=known))
+    assert may(principal, PutKey("ci/a", b"", acquire=own))
+    assert may(principal, CloseLockSession(own))
     assert may(identity("keys *", name=other), CloseLockSession(known))
 
 
@@ -272,7 +246,7 @@ def test_all_parts_of_a_transaction_must_be_allowed() -> None:
     assert may(identity("keys a", "keys b"), both)
 
 
-def test_all_keys_below_a_prefix_must_be_allowed_to_remove_them_at_once() -> None:
+def test_dropping_a_prefix_needs_a_grant_for_all_its_keys() -> None:
     below = DropKey("ci/", is_prefix=True)
 
     assert not may(identity("keys ci/", "keys ci/a*"), below)
@@ -284,7 +258,7 @@ names = st.text("ab/*", max_size=4)
 
 
 @given(st.lists(names, max_size=3), names)
-def test_a_pattern_covers_what_an_expression_of_it_matches(patterns: list[str], name: str) -> None:
+def test_patterns_match_like_regular_expressions(patterns: list[str], name: str) -> None:
     def expression(pattern: str) -> str:
         is_open = pattern.endswith("*")
         return re.escape(pattern.removesuffix("*")) + (".*" if is_open else "")

@@ -1,3 +1,5 @@
+"""The selection of records by a query."""
+
 import pytest
 
 from tests.unit.server.catalog.feed import instance
@@ -13,7 +15,7 @@ def ids(records: list[Record]) -> list[str]:
     return [each.instance.id for each in records]
 
 
-def test_the_empty_query_is_what_a_consumer_should_use() -> None:
+def test_default_query_selects_usable_instances() -> None:
     records = [
         record(instance("e")),
         record(instance("a"), "warning"),
@@ -27,7 +29,7 @@ def test_the_empty_query_is_what_a_consumer_should_use() -> None:
     assert ids(select(records, Query())) == ["a", "e"]
 
 
-def test_an_answer_is_in_order_of_ids_whatever_the_order_of_the_records() -> None:
+def test_results_are_sorted_by_id() -> None:
     records = [record(instance(each)) for each in ("b", "a", "c")]
 
     for health in ("any", "passing", "resolvable"):
@@ -35,7 +37,7 @@ def test_an_answer_is_in_order_of_ids_whatever_the_order_of_the_records() -> Non
         assert ids(select(reversed(records), Query(health=health))) == ["a", "b", "c"]
 
 
-def test_suspects_are_the_last_resort_among_those_that_match() -> None:
+def test_suspects_are_the_last_resort_among_matches() -> None:
     records = [
         record(instance("a", zone="x"), suspect=True),
         record(instance("b", zone="y")),
@@ -46,14 +48,14 @@ def test_suspects_are_the_last_resort_among_those_that_match() -> None:
     assert ids(select(records, Query(zone="x"))) == ["a"]
 
 
-def test_any_asks_for_all() -> None:
+def test_health_any_selects_all_instances() -> None:
     records = [record(instance(health), health, suspect=True) for health in HEALTHS]
 
     assert ids(select(records, Query(health="any"))) == sorted(HEALTHS)
 
 
 @pytest.mark.parametrize("health", HEALTHS)
-def test_a_health_asks_for_those_that_have_it_and_suspects_only_if_no_other_does(
+def test_health_filter_prefers_non_suspects(
     health: Health,
 ) -> None:
     suspects = [record(instance(f"{each}-2"), each, suspect=True) for each in HEALTHS]
@@ -79,6 +81,6 @@ def test_every_condition_must_hold() -> None:
     assert ids(select([record(each) for each in [*bad, good]], query)) == ["good"]
 
 
-def test_nothing_matches_nothing() -> None:
+def test_result_is_empty_without_a_match() -> None:
     assert select([], Query()) == []
     assert select([record(instance())], Query(tags=("x",))) == []

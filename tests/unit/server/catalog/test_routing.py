@@ -44,7 +44,7 @@ def secured(quota_bytes: int) -> tuple[Feed, ActFor]:
     return feed, ActFor("ops", generation, "http", "10.0.0.7", Quota(0, 0, quota_bytes))
 
 
-def test_rule_precedes_and_outlives_instances_and_changes_the_service() -> None:
+def test_rule_precedes_and_outlives_instances() -> None:
     feed = Feed()
     feed.one(SetRouting("orders", SPLIT))
     assert (list(feed.last.changed), feed.catalog.service_names()) == (["orders"], [])
@@ -90,7 +90,7 @@ def test_open_registry_limits_the_number_of_rules(monkeypatch: pytest.MonkeyPatc
     feed.one(SetRouting("a", rolling()))
 
 
-def test_rules_count_toward_the_quota_but_a_rollout_can_always_end() -> None:
+def test_quota_limits_rules_but_not_ending_a_rollout() -> None:
     feed, ops = secured(quota_bytes=1_000)
 
     def write(service: str, rule: RoutingRule | None) -> Outcome:
@@ -105,7 +105,7 @@ def test_rules_count_toward_the_quota_but_a_rollout_can_always_end() -> None:
     assert (list(feed.catalog.routing_rules), feed.catalog.owners.owned) == (["b"], {})
 
 
-def test_enforced_registry_accepts_a_write_without_identity_only_from_a_node() -> None:
+def test_only_a_node_may_set_a_rule_without_identity() -> None:
     catalog = secured(quota_bytes=0)[0].catalog
     batch = LogBatch(
         1, [[SetRouting("a", SPLIT)], [SetRouting("b", SPLIT)]], protocols=["http", ""]

@@ -1,3 +1,5 @@
+"""The session table and its indexes."""
+
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from waypost._protocol.commands import Register
 from waypost._server.catalog.tables.sessions import (
@@ -13,7 +15,7 @@ def session(session_id: str, node: str = "n-1") -> Session:
     return Session(session_id, node, 1, 10_000, 2_000, [], HELD_ROOM_MIN)
 
 
-def test_a_session_is_found_until_it_is_removed() -> None:
+def test_session_is_found_until_removed() -> None:
     sessions = SessionTable()
     for number in range(1_000):
         sessions.put(session(f"s-{number}"))
@@ -29,7 +31,7 @@ def test_a_session_is_found_until_it_is_removed() -> None:
     assert {each.id for each in sessions} == {f"s-{n}" for n in range(1_000) if n != 7}
 
 
-def test_a_node_has_the_sessions_that_it_answers_for_and_no_others() -> None:
+def test_of_node_returns_only_that_nodes_sessions() -> None:
     sessions = SessionTable()
     for number in range(1_000):
         sessions.put(session(f"s-{number}", f"n-{number % 3}"))
@@ -45,7 +47,7 @@ def test_a_node_has_the_sessions_that_it_answers_for_and_no_others() -> None:
     assert not list(sessions.of_node("n-9"))
 
 
-def test_sessions_that_go_while_those_of_their_node_are_told_do_not_disturb_it() -> None:
+def test_of_node_tolerates_changes_during_iteration() -> None:
     sessions = SessionTable()
     for number in range(2_000):
         sessions.put(session(f"s-{number}"))
@@ -60,7 +62,7 @@ def test_sessions_that_go_while_those_of_their_node_are_told_do_not_disturb_it()
     assert not list(sessions.of_node("n-1"))
 
 
-def test_a_shard_is_a_small_part_of_all_sessions() -> None:
+def test_sessions_are_spread_over_the_shards() -> None:
     sessions = SessionTable()
     for number in range(25_600):
         sessions.put(session(f"session-{number:016x}"))
@@ -70,11 +72,11 @@ def test_a_shard_is_a_small_part_of_all_sessions() -> None:
     assert max(sizes) < 200
 
 
-def test_the_shard_of_an_id_is_the_same_in_every_release() -> None:
+def test_shard_of_an_id_never_changes() -> None:
     assert [shard_of(each) for each in ("", "s-1", "größe")] == [0, 206, 137]
 
 
-def test_a_list_that_is_pruned_has_room_for_as_much_again() -> None:
+def test_held_list_is_pruned_at_doubling_sizes() -> None:
     feed = Feed()
     feed.attach("s-1")
     lists: list[int] = []

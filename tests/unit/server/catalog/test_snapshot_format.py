@@ -1,3 +1,5 @@
+"""Writing and loading snapshots of the catalog, and detecting damage."""
+
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from pathlib import Path
@@ -37,7 +39,7 @@ from waypost.errors import CorruptData
 from waypost.model import Record
 
 
-def busy(count: int, seed: int = 7) -> Catalog:
+def busy_catalog(count: int, seed: int = 7) -> Catalog:
     catalog = Catalog()
     for index, batch in enumerate(batches(seed, count), 1):
         apply_entry(catalog, index, batch)
@@ -45,7 +47,7 @@ def busy(count: int, seed: int = 7) -> Catalog:
 
 
 def state(catalog: Catalog) -> object:
-    """Tell all that a snapshot keeps, read through the catalog and not through its bytes."""
+    """Return the catalog's contents, read from its tables instead of a snapshot."""
     return (
         catalog.revision,
         catalog.now_ms,
@@ -76,7 +78,7 @@ def keyspace_state(catalog: Catalog) -> object:
         keys.forgotten,
         keys.size,
         list(keys.under("")),
-        keys.graves(),
+        keys.tombstones(),
         [(each, keys.held_by(each.id)) for each in lock_sessions.all()],
         lock_sessions.revision,
         lock_sessions.delays(catalog.now_ms),
@@ -87,7 +89,7 @@ def keyspace_state(catalog: Catalog) -> object:
 
 @pytest.mark.parametrize("count", [0, 1, 30, 300])
 def test_snapshot_round_trips(count: int) -> None:
-    catalog = busy(count)
+    catalog = busy_catalog(count)
 
     loaded = load(dump(catalog))
 
@@ -96,8 +98,8 @@ def test_snapshot_round_trips(count: int) -> None:
     check_invariants(loaded)
 
 
-def test_the_sample_reaches_what_a_snapshot_must_keep() -> None:
-    catalog = busy(300)
+def test_workload_fills_the_snapshots_tables() -> None:
+    catalog = busy_catalog(300)
 
     assert catalog.services.orphan_count > 0
     assert len(catalog.sessions) > 0
@@ -105,7 +107,7 @@ def test_the_sample_reaches_what_a_snapshot_must_keep() -> None:
     assert len(catalog.origins._bulk) > 3
     assert any(len(window) == 16 * 3 for _, window in catalog.origins.windows())
     assert len(catalog.keys) > 3
-    assert catalog.keys.graves()
+    assert catalog.keys.tombstones()
     assert any(pair.holder for pair in catalog.keys.under(""))
     assert any(pair.lock_index for pair in catalog.keys.under(""))
     assert catalog.lock_sessions.delays(catalog.now_ms)
@@ -115,16 +117,16 @@ def test_the_sample_reaches_what_a_snapshot_must_keep() -> None:
     assert len(catalog.checks.nodes) > 0
     assert len(catalog.nodes.entries) > 0
     assert any(each.bucket for each in catalog.services.by_name.values())
-    assert any(record.suspect and record.session for record in everyone(catalog))
-    assert any(not record.session and not record.suspect for record in everyone(catalog))
+    assert any(record.suspect and record.session for record in all_records(catalog))
+    assert any(not record.session and not record.suspect for record in all_records(catalog))
 
 
-def everyone(catalog: Catalog) -> Iterator[Record]:
+def all_records(catalog: Catalog) -> Iterator[Record]:
     for name in catalog.service_names():
         yield from (catalog.service(name) or {}).values()
 
 
-def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> None:
+def test_loaded_catalog_continues_like_the_original() -> None:
     live = Catalog()
     loaded = Catalog()
     for index, batch in enumerate(batches(seed=8, count=300), 1):
@@ -136,7 +138,7 @@ def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> N
     assert state(loaded) == state(live)
 
 
-def test_the_bounds_of_the_history_are_those_asked_for() -> None:
+def test_load_applies_the_history_limit() -> None:
     loaded = load(dump(Catalog()), changes_max=2)
     feed = Feed(loaded)
 
@@ -152,77 +154,77 @@ def test_the_bounds_of_the_history_are_those_asked_for() -> None:
     between=st.lists(st.integers(0, 6), max_size=12),
     second=st.booleans(),
 )
-def test_a_snapshot_is_the_state_at_its_revision_whatever_happens_meanwhile(
+def test_snapshot_is_isolated_from_concurrent_entries(
     seed: int, before: int, between: list[int], second: bool
 ) -> None:
-    coming = iter(batches(seed, before + sum(between)))
+    entries = iter(batches(seed, before + sum(between)))
     catalog = Catalog()
     for _ in range(before):
-        apply_entry(catalog, catalog.revision + 1, next(coming))
+        apply_entry(catalog, catalog.revision + 1, next(entries))
     expected = b"".join(dump(catalog))
 
-    walk = dump(catalog, chunk_bytes=1)
+    snapshot = dump(catalog, chunk_bytes=1)
     later: Iterator[bytes] = iter(())
     later_expected = b""
     written: list[bytes] = []
     for number, count in enumerate(between):
         for _ in range(count):
-            apply_entry(catalog, catalog.revision + 1, next(coming))
-        written.append(next(walk, b""))
+            apply_entry(catalog, catalog.revision + 1, next(entries))
+        written.append(next(snapshot, b""))
         if second and number == 2:
             later_expected = b"".join(dump(catalog))
             later = dump(catalog, chunk_bytes=1)
 
-    assert b"".join([*written, *walk]) == expected
+    assert b"".join([*written, *snapshot]) == expected
     assert b"".join(later) == later_expected
     check_invariants(catalog)
 
 
-def test_a_snapshot_begins_when_it_is_asked_for_and_not_when_it_is_first_read() -> None:
+def test_snapshot_is_captured_before_the_first_read() -> None:
     feed = Feed()
     feed.one(Register(instance("i-1")))
 
-    walk = dump(feed.catalog)
+    snapshot = dump(feed.catalog)
     feed.one(Register(instance("i-2")))
 
-    loaded = load(walk)
+    loaded = load(snapshot)
     assert loaded.revision == 1
     assert list(loaded.service("orders") or ()) == ["i-1"]
 
 
-def test_a_service_that_goes_and_comes_back_meanwhile_is_written_as_it_was() -> None:
+def test_recreated_service_keeps_its_captured_state() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.one(Register(instance("i-1"), "s-1"))
 
-    walk = dump(feed.catalog)
+    snapshot = dump(feed.catalog)
     feed.one(Expire("s-1", attachment))
     feed.attach("s-2")
     feed.one(Register(instance("i-9"), "s-2"))
 
-    loaded = load(walk)
+    loaded = load(snapshot)
     assert list(loaded.service("orders") or ()) == ["i-1"]
     assert [session.id for session in loaded.sessions] == ["s-1"]
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2])
 @pytest.mark.parametrize("drop", [True, False])
-def test_a_snapshot_that_is_not_read_to_its_end_costs_nothing_more(steps: int, drop: bool) -> None:
-    catalog = busy(20)
+def test_abandoned_snapshot_releases_its_capture(steps: int, drop: bool) -> None:
+    catalog = busy_catalog(20)
 
-    walk = dump(catalog, chunk_bytes=1)
+    snapshot = dump(catalog, chunk_bytes=1)
     for _ in range(steps):
-        next(walk)
+        next(snapshot)
     assert len(catalog.services.captures) == 1
     if drop:
-        del walk
+        del snapshot
     else:
-        walk.close()  # type: ignore[attr-defined]
+        snapshot.close()  # type: ignore[attr-defined]
 
     assert not catalog.services.captures
 
 
-def big(services: int, each: int) -> Feed:
+def large_feed(services: int, each: int) -> Feed:
     feed = Feed()
     for service in range(services):
         commands = [
@@ -242,8 +244,8 @@ def big(services: int, each: int) -> Feed:
 
 
 @pytest.mark.parametrize(("services", "each"), [(1, 10_000), (2_000, 5)])
-def test_chunks_are_bounded_for_one_service_as_for_many(services: int, each: int) -> None:
-    feed = big(services, each)
+def test_chunk_size_is_bounded(services: int, each: int) -> None:
+    feed = large_feed(services, each)
 
     chunks = list(dump(feed.catalog))
 
@@ -252,22 +254,22 @@ def test_chunks_are_bounded_for_one_service_as_for_many(services: int, each: int
     assert load(chunks).services.instance_count == services * each
 
 
-def test_writing_touches_no_more_of_the_catalog_than_it_has_reached() -> None:
-    feed = big(50, 20)
-    walk = dump(feed.catalog, chunk_bytes=1)
+def test_only_modified_services_are_copied() -> None:
+    feed = large_feed(50, 20)
+    snapshot = dump(feed.catalog, chunk_bytes=1)
     (capture,) = feed.catalog.services.captures
 
-    next(walk)
+    next(snapshot)
     assert not capture._copies
     feed.one(SetHealth("service-49", "i-000000", "critical"))
     feed.one(SetHealth("service-49", "i-000001", "critical"))
 
     assert list(capture._copies) == ["service-49"]
-    assert list(walk)
+    assert list(snapshot)
     assert not capture._copies
 
 
-def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
+def test_orphans_are_listed_in_the_first_frame_only() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.apply(*[Register(instance(f"i-{number:04d}"), "s-1") for number in range(1_500)])
@@ -283,8 +285,8 @@ def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
     assert state(load(dump(feed.catalog))) == state(feed.catalog)
 
 
-def test_bytes_may_be_cut_anywhere() -> None:
-    catalog = busy(60)
+def test_chunk_boundaries_do_not_matter() -> None:
+    catalog = busy_catalog(60)
     whole = b"".join(dump(catalog))
 
     for size in (1, 3, 7, 100, len(whole)):
@@ -296,8 +298,8 @@ def test_bytes_may_be_cut_anywhere() -> None:
 # Damage
 
 
-def test_a_single_flipped_bit_anywhere_is_noticed() -> None:
-    whole = b"".join(dump(busy(4)))
+def test_flipped_bit_is_detected() -> None:
+    whole = b"".join(dump(busy_catalog(4)))
 
     for position in range(len(whole)):
         damaged = bytearray(whole)
@@ -306,16 +308,16 @@ def test_a_single_flipped_bit_anywhere_is_noticed() -> None:
             load([bytes(damaged)])
 
 
-def test_a_missing_end_is_noticed_wherever_it_is_cut() -> None:
-    whole = b"".join(dump(busy(4)))
+def test_truncation_is_detected() -> None:
+    whole = b"".join(dump(busy_catalog(4)))
 
     for length in range(len(whole)):
         with pytest.raises(CorruptData):
             load([whole[:length]])
 
 
-def test_frames_that_are_missing_repeated_or_moved_are_noticed() -> None:
-    frames = list(dump(busy(40), chunk_bytes=1))
+def test_missing_repeated_or_moved_frames_are_detected() -> None:
+    frames = list(dump(busy_catalog(40), chunk_bytes=1))
     assert len(frames) > 5
     last = len(frames) - 1
 
@@ -331,7 +333,7 @@ def test_frames_that_are_missing_repeated_or_moved_are_noticed() -> None:
 
 
 def framed(*payloads: object) -> list[bytes]:
-    """Frame payloads with the right checksums, whatever they say."""
+    """Frame arbitrary payloads with valid checksums."""
     frames: list[bytes] = []
     checksum = 0
     for payload in payloads:
@@ -359,7 +361,7 @@ DATA = Path(__file__).parent / "data"
 HELD = Record(instance(incarnation=1), "passing", 1, "", False, "s-1", 1)
 
 
-def test_the_format_is_the_one_described() -> None:
+def test_format_matches_its_description() -> None:
     head = [0, "waypost catalog", 9, 1, 9, 1_000, 2_000, 9, 1, 1, 1, 1, True, 4, 8, 7, 2]
     keyspace = [16, 8, 0, 3, 1, 1, 3, [EVENT]]
     rows = [[18, [HOLDER], [], []], [18, [], [["k", 9_000]], []], [18, [], [], [["gone/", 5]]]]
@@ -389,7 +391,7 @@ def test_the_format_is_the_one_described() -> None:
     assert loaded.service_revision("orders") == 4
     assert list(loaded.keys.under("")) == [Pair("k", b"v", 7, 1, "h-1", 4, 6)]
     assert loaded.keys.revision == 8
-    assert loaded.keys.graves() == [("gone/", 5)]
+    assert loaded.keys.tombstones() == [("gone/", 5)]
     assert loaded.lock_sessions.is_held_back("k", 8_999)
     again = apply_entry(
         loaded, 10, LogBatch(0, [[]] * 3, [Origin("c-1", seq) for seq in (9, 8, 7)])
@@ -499,10 +501,10 @@ def test_frame_larger_than_a_chunk_is_split() -> None:
     assert digest(load(chunks)) == digest(catalog)
 
 
-def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:
+def test_oversized_frame_is_rejected_from_its_header() -> None:
     def endless() -> Iterator[bytes]:
         yield b"\xff\xff\xff\xff\x00\x00\x00\x00"
-        raise AssertionError("it reads on")
+        raise AssertionError("The loader must not read the body.")
 
     with pytest.raises(CorruptData, match="declares 4294967295 bytes"):
         load(endless())
@@ -527,7 +529,7 @@ def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:
         ),
     ],
 )
-def test_a_digest_tells_every_difference(change: Callable[[Feed], object]) -> None:
+def test_digest_changes_with_the_state(change: Callable[[Feed], object]) -> None:
     feed = Feed()
     feed.attach()
     feed.one(Register(instance(), "s-1"))

@@ -1,3 +1,5 @@
+"""Registrations, sessions and evictions in the catalog, and its determinism."""
+
 import subprocess
 import sys
 from typing import get_args
@@ -32,11 +34,11 @@ from waypost.model import Health
 # Register
 
 
-def test_every_command_of_the_log_has_a_function() -> None:
+def test_every_command_has_a_handler() -> None:
     assert set(COMMANDS) == set(get_args(Command))
 
 
-def test_a_new_life_has_the_index_of_its_entry_as_incarnation() -> None:
+def test_first_incarnation_is_the_entry_index() -> None:
     feed = Feed()
 
     assert feed.one(Register(instance())) == 1
@@ -44,7 +46,7 @@ def test_a_new_life_has_the_index_of_its_entry_as_incarnation() -> None:
     assert [(change.kind, change.revision) for change in feed.changes] == [("up", 1)]
 
 
-def test_a_newer_registration_takes_an_id_over_and_is_newer() -> None:
+def test_takeover_gets_a_higher_incarnation() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -71,7 +73,7 @@ def test_instance_taken_over_survives_its_old_session() -> None:
     assert not feed.changes
 
 
-def test_two_lives_in_one_entry_are_in_order() -> None:
+def test_takeovers_in_one_entry_are_ordered() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -84,10 +86,10 @@ def test_two_lives_in_one_entry_are_in_order() -> None:
     assert feed.record().instance.incarnation == second
 
 
-def test_no_incarnation_is_given_twice_even_within_an_entry_that_deregisters() -> None:
+def test_incarnations_are_not_reused_within_an_entry() -> None:
     feed = Feed()
 
-    given = [
+    numbers = [
         *feed.apply(
             Register(instance()),
             Deregister("orders", "i-1"),
@@ -97,11 +99,11 @@ def test_no_incarnation_is_given_twice_even_within_an_entry_that_deregisters() -
         *feed.apply(Register(instance())),
     ]
 
-    incarnations = [given[0], given[2], given[4]]
+    incarnations = [numbers[0], numbers[2], numbers[4]]
     assert incarnations == sorted(set(map(int, incarnations)))  # type: ignore[arg-type]
 
 
-def test_a_repeated_registration_of_the_same_session_is_not_a_second_life() -> None:
+def test_repeat_from_the_same_session_keeps_the_incarnation() -> None:
     feed = Feed()
     feed.attach()
     first = feed.one(Register(instance(), "s-1"))
@@ -112,14 +114,14 @@ def test_a_repeated_registration_of_the_same_session_is_not_a_second_life() -> N
     assert feed.record().instance.port == 9
 
 
-def test_a_repeated_permanent_registration_is_not_a_second_life() -> None:
+def test_repeated_permanent_registration_keeps_the_incarnation() -> None:
     feed = Feed()
 
     assert feed.one(Register(instance())) == feed.one(Register(instance()))
     assert not feed.changes
 
 
-def test_an_identical_registration_moves_no_revision_but_the_catalogs() -> None:
+def test_identical_registration_keeps_the_service_revision() -> None:
     feed = Feed()
     feed.attach()
     incarnation = feed.one(Register(instance(meta={"a": "b"}), "s-1", "warning", "slow"))
@@ -145,7 +147,7 @@ def test_an_identical_registration_moves_no_revision_but_the_catalogs() -> None:
     ],
     ids=["content", "health", "why", "session"],
 )
-def test_a_registration_that_differs_in_anything_is_told(other: Register) -> None:
+def test_any_changed_field_produces_a_change(other: Register) -> None:
     feed = Feed()
     feed.attach()
     assert feed.one(Register(instance(), "s-1")) == 2
@@ -159,7 +161,7 @@ def test_a_registration_that_differs_in_anything_is_told(other: Register) -> Non
     assert record.since_ms == (1_010 if other.health == "critical" else 1_000)
 
 
-def test_an_equal_incarnation_refreshes_from_another_session() -> None:
+def test_equal_incarnation_moves_to_another_session() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -169,7 +171,7 @@ def test_an_equal_incarnation_refreshes_from_another_session() -> None:
     assert feed.record().session == "s-2"
 
 
-def test_an_older_incarnation_is_refused_as_superseded() -> None:
+def test_older_incarnation_is_superseded() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -183,14 +185,14 @@ def test_an_older_incarnation_is_refused_as_superseded() -> None:
     assert feed.record().session == "s-2"
 
 
-def test_a_known_incarnation_is_accepted_where_none_is_held() -> None:
+def test_new_instance_accepts_a_requested_incarnation() -> None:
     feed = Feed()
 
     assert feed.one(Register(instance(incarnation=700))) == 700
     assert [change.kind for change in feed.changes] == ["up"]
 
 
-def test_a_requested_incarnation_is_below_every_life_that_is_given_later() -> None:
+def test_requested_incarnation_raises_the_counter() -> None:
     feed = Feed()
     feed.one(Register(instance(incarnation=700)))
     feed.one(Deregister("orders", "i-1"))
@@ -200,9 +202,7 @@ def test_a_requested_incarnation_is_below_every_life_that_is_given_later() -> No
 
 @pytest.mark.parametrize("held", [False, True])
 @pytest.mark.parametrize("requested", [2**53, 2**64 - 1])
-def test_an_incarnation_that_nobody_can_have_been_given_is_refused(
-    requested: int, held: bool
-) -> None:
+def test_incarnation_above_the_limit_is_rejected(requested: int, held: bool) -> None:
     feed = Feed()
     if held:
         feed.one(Register(instance()))
@@ -213,7 +213,7 @@ def test_an_incarnation_that_nobody_can_have_been_given_is_refused(
     assert "incarnation" in refusal.message
 
 
-def test_a_negative_incarnation_is_refused() -> None:
+def test_negative_incarnation_is_rejected() -> None:
     feed = Feed()
 
     assert feed.refused(Register(instance(incarnation=-1))).code == "invalid"
@@ -221,7 +221,7 @@ def test_a_negative_incarnation_is_refused() -> None:
     assert feed.refused(Register(instance(incarnation=-1))).code == "superseded"
 
 
-def test_the_highest_requested_incarnation_still_leaves_new_lives_to_give() -> None:
+def test_counter_continues_past_the_highest_request() -> None:
     feed = Feed()
     feed.one(Register(instance(incarnation=2**53 - 1)))
 
@@ -231,7 +231,7 @@ def test_the_highest_requested_incarnation_still_leaves_new_lives_to_give() -> N
     assert feed.one(Register(instance("i-2", incarnation=incarnation))) == incarnation
 
 
-def test_a_registration_needs_an_open_session() -> None:
+def test_registration_needs_an_open_session() -> None:
     feed = Feed()
 
     refusal = feed.refused(Register(instance(), "s-1"))
@@ -240,7 +240,7 @@ def test_a_registration_needs_an_open_session() -> None:
     assert feed.catalog.service("orders") is None
 
 
-def test_a_session_may_be_attached_and_register_in_one_entry() -> None:
+def test_attach_and_register_can_share_an_entry() -> None:
     feed = Feed()
 
     attached, registered = feed.apply(Attach("s-1", "n-1", 0, 0), Register(instance(), "s-1"))
@@ -249,7 +249,7 @@ def test_a_session_may_be_attached_and_register_in_one_entry() -> None:
     assert isinstance(registered, int)
 
 
-def test_a_full_service_refuses_one_more_and_still_takes_refreshes() -> None:
+def test_full_service_accepts_only_updates() -> None:
     feed = Feed()
     feed.apply(*[Register(instance(f"i-{number}")) for number in range(100_000)])
 
@@ -264,7 +264,7 @@ def test_a_full_service_refuses_one_more_and_still_takes_refreshes() -> None:
 # Deregister
 
 
-def test_a_deregistered_instance_is_gone_and_its_service_with_the_last_one() -> None:
+def test_service_is_removed_with_its_last_instance() -> None:
     feed = Feed()
     feed.apply(Register(instance("i-1")), Register(instance("i-2")))
 
@@ -296,7 +296,7 @@ def test_deregister_and_set_health_reject_an_unknown_instance(make: type[Deregis
     assert feed.ids() == ["i-1"]
 
 
-def test_only_the_named_life_is_deregistered() -> None:
+def test_deregister_accepts_the_current_incarnation() -> None:
     feed = Feed()
     incarnation = feed.one(Register(instance()))
 
@@ -308,7 +308,7 @@ def test_only_the_named_life_is_deregistered() -> None:
 # SetHealth
 
 
-def test_since_moves_only_when_the_health_does() -> None:
+def test_since_ms_changes_only_with_the_health() -> None:
     feed = Feed()
     feed.one(Register(instance()))
 
@@ -321,7 +321,7 @@ def test_since_moves_only_when_the_health_does() -> None:
     assert feed.record().since_ms == 1_030
 
 
-def test_the_same_health_for_the_same_reason_is_not_told() -> None:
+def test_repeated_health_produces_no_change() -> None:
     feed = Feed()
     feed.one(Register(instance()))
     feed.one(SetHealth("orders", "i-1", "critical", "disk full"))
@@ -346,24 +346,24 @@ def test_every_health_can_be_set(health: Health) -> None:
 # Sessions
 
 
-def test_every_attachment_is_newer_than_the_ones_before_even_in_one_entry() -> None:
+def test_attachments_increase_within_an_entry() -> None:
     feed = Feed()
 
-    given = [
+    numbers = [
         *feed.apply(Attach("s-1", "n-1", 1, 2), Attach("s-1", "n-2", 3, 4)),
         *feed.apply(Attach("s-2", "n-1", 1, 2)),
         *feed.apply(Attach("s-1", "n-1", 5, 6)),
     ]
 
-    assert given == sorted(set(map(int, given)))  # type: ignore[arg-type]
+    assert numbers == sorted(set(map(int, numbers)))  # type: ignore[arg-type]
     session = feed.catalog.sessions.find("s-1")
     assert session is not None
-    assert (session.node, session.attachment) == ("n-1", given[-1])
+    assert (session.node, session.attachment) == ("n-1", numbers[-1])
     assert (session.ttl_ms, session.grace_ms) == (5, 6)
     assert sorted(each.id for each in feed.catalog.sessions) == ["s-1", "s-2"]
 
 
-def test_an_attachment_and_an_incarnation_of_one_entry_differ() -> None:
+def test_attachments_and_incarnations_share_a_counter() -> None:
     feed = Feed()
 
     first, second = feed.apply(Attach("s-1", "n-1", 0, 0), Register(instance(), "s-1"))
@@ -371,13 +371,13 @@ def test_an_attachment_and_an_incarnation_of_one_entry_differ() -> None:
     assert (first, second) == (1, 2)
 
 
-def test_a_session_needs_an_id() -> None:
+def test_empty_session_id_is_rejected() -> None:
     feed = Feed()
 
     assert feed.refused(Attach("", "n-1", 0, 0)).code == "invalid"
 
 
-def test_a_lost_connection_makes_all_that_the_session_holds_suspect() -> None:
+def test_suspect_marks_all_instances_of_the_session() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.apply(
@@ -400,7 +400,7 @@ def test_a_lost_connection_makes_all_that_the_session_holds_suspect() -> None:
     assert not feed.changes
 
 
-def test_attaching_anew_ends_the_suspicion() -> None:
+def test_reattaching_clears_the_suspect_flag() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.apply(
@@ -434,7 +434,7 @@ def test_command_for_an_older_attachment_has_no_effect(make: type[Suspect]) -> N
     assert feed.catalog.sessions.find("s-1") is not None
 
 
-def test_a_registration_ends_the_suspicion() -> None:
+def test_registration_clears_the_suspect_flag() -> None:
     feed = Feed()
     attachment = feed.attach()
     incarnation = feed.one(Register(instance(), "s-1"))
@@ -446,7 +446,7 @@ def test_a_registration_ends_the_suspicion() -> None:
     assert [change.kind for change in feed.changes] == ["changed"]
 
 
-def test_a_registration_ends_the_suspicion_though_it_says_nothing_new() -> None:
+def test_identical_registration_clears_the_suspect_flag() -> None:
     feed = Feed()
     attachment = feed.attach()
     incarnation = feed.one(Register(instance(), "s-1", "warning", "slow"))
@@ -458,7 +458,7 @@ def test_a_registration_ends_the_suspicion_though_it_says_nothing_new() -> None:
     assert [change.kind for change in feed.changes] == ["changed"]
 
 
-def test_a_health_that_is_reported_does_not_end_the_suspicion() -> None:
+def test_health_update_keeps_the_suspect_flag() -> None:
     feed = Feed()
     attachment = feed.attach()
     feed.one(Register(instance(), "s-1"))
@@ -469,7 +469,7 @@ def test_a_health_that_is_reported_does_not_end_the_suspicion() -> None:
     assert feed.record().suspect
 
 
-def test_a_session_that_ends_takes_all_it_holds_however_much() -> None:
+def test_detach_ignores_the_eviction_limit() -> None:
     feed = Feed()
     feed.attach()
     feed.apply(*[Register(instance(f"i-{number}"), "s-1") for number in range(200)])
@@ -486,7 +486,7 @@ def test_a_session_that_ends_takes_all_it_holds_however_much() -> None:
     assert feed.catalog.services.orphan_count == 0
 
 
-def test_a_session_ends_once() -> None:
+def test_detached_session_is_unknown() -> None:
     feed = Feed()
     feed.attach()
     feed.one(Detach("s-1"))
@@ -495,7 +495,7 @@ def test_a_session_ends_once() -> None:
     assert feed.refused(Register(instance(), "s-1")).code == "unknown-session"
 
 
-def test_a_session_that_is_opened_again_holds_nothing_of_its_former_life() -> None:
+def test_reopened_session_starts_empty() -> None:
     feed = Feed()
     feed.attach()
     feed.one(Register(instance(), "s-1"))
@@ -508,7 +508,7 @@ def test_a_session_that_is_opened_again_holds_nothing_of_its_former_life() -> No
     assert feed.ids() == ["i-1"]
 
 
-def test_a_session_knows_what_it_holds_through_any_number_of_changes() -> None:
+def test_held_list_stays_correct_and_bounded() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -529,8 +529,10 @@ def test_a_session_knows_what_it_holds_through_any_number_of_changes() -> None:
 # Expire and Sweep
 
 
-def fleet(size: int, *, per_session: int = 1, service: str = "orders") -> tuple[Feed, list[Expire]]:
-    """Make a service whose sessions can all expire."""
+def expiring_service(
+    size: int, *, per_session: int = 1, service: str = "orders"
+) -> tuple[Feed, list[Expire]]:
+    """Register a service, and return the commands that expire each of its sessions."""
     feed = Feed()
     expires: list[Expire] = []
     for start in range(0, size, per_session):
@@ -547,8 +549,8 @@ def fleet(size: int, *, per_session: int = 1, service: str = "orders") -> tuple[
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
-def test_a_small_service_is_never_guarded(size: int) -> None:
-    feed, expires = fleet(size)
+def test_small_service_is_evicted_without_a_limit(size: int) -> None:
+    feed, expires = expiring_service(size)
 
     assert feed.apply(*expires) == [1] * size
 
@@ -558,8 +560,8 @@ def test_a_small_service_is_never_guarded(size: int) -> None:
     assert feed.catalog.services.orphan_count == 0
 
 
-def test_an_eviction_says_why_as_it_was_told() -> None:
-    feed, (expire,) = fleet(1)
+def test_eviction_keeps_the_reason_of_the_command() -> None:
+    feed, (expire,) = expiring_service(1)
 
     feed.one(Expire(expire.session, expire.attachment, "node n-1 was lost"))
 
@@ -567,8 +569,8 @@ def test_an_eviction_says_why_as_it_was_told() -> None:
 
 
 @pytest.mark.parametrize("per_session", [1, 10, 100])
-def test_a_mass_failure_of_a_big_service_leaves_most_as_suspects(per_session: int) -> None:
-    feed, expires = fleet(100, per_session=per_session)
+def test_mass_expiry_evicts_only_30_percent(per_session: int) -> None:
+    feed, expires = expiring_service(100, per_session=per_session)
 
     outcomes = feed.apply(*expires)
 
@@ -583,7 +585,7 @@ def test_a_mass_failure_of_a_big_service_leaves_most_as_suspects(per_session: in
 
 
 def test_rate_limited_evictions_happen_in_expiry_order() -> None:
-    feed, expires = fleet(100)
+    feed, expires = expiring_service(100)
     feed.apply(*reversed(expires))
     assert feed.one(Sweep()) == 0
 
@@ -599,8 +601,8 @@ def test_rate_limited_evictions_happen_in_expiry_order() -> None:
     assert feed.catalog.services.orphan_count == 65
 
 
-def test_a_mass_failure_clears_itself_within_two_minutes() -> None:
-    feed, expires = fleet(1_000, per_session=10)
+def test_sweeps_clear_a_mass_expiry_in_70_seconds() -> None:
+    feed, expires = expiring_service(1_000, per_session=10)
     feed.apply(*expires)
     started_ms = feed.now_ms
 
@@ -611,8 +613,8 @@ def test_a_mass_failure_clears_itself_within_two_minutes() -> None:
     assert feed.catalog.service("orders") is None
 
 
-def test_the_allowance_of_one_service_is_not_that_of_another() -> None:
-    feed, expires = fleet(100)
+def test_eviction_budgets_are_per_service() -> None:
+    feed, expires = expiring_service(100)
     attachment = feed.attach("other")
     feed.one(Register(instance("i-1", "carts"), "other"))
     feed.apply(*expires)
@@ -623,7 +625,7 @@ def test_the_allowance_of_one_service_is_not_that_of_another() -> None:
 
 
 def test_new_expiry_queues_behind_pending_evictions() -> None:
-    feed, expires = fleet(100)
+    feed, expires = expiring_service(100)
     feed.apply(*expires[:40])
     assert feed.catalog.services.orphan_count == 10
 
@@ -636,8 +638,8 @@ def test_new_expiry_queues_behind_pending_evictions() -> None:
     ]
 
 
-def test_an_orphan_is_cleared_when_its_provider_registers_again() -> None:
-    feed, expires = fleet(100)
+def test_registration_recovers_an_orphan() -> None:
+    feed, expires = expiring_service(100)
     feed.apply(*expires)
     incarnation = feed.record("i-0050").instance.incarnation
     feed.attach("back")
@@ -654,8 +656,8 @@ def test_an_orphan_is_cleared_when_its_provider_registers_again() -> None:
     assert feed.ids() == ["i-0050"]
 
 
-def test_an_orphan_is_nobodys_so_a_permanent_registration_is_a_new_life() -> None:
-    feed, expires = fleet(100)
+def test_permanent_takeover_of_an_orphan_is_a_new_incarnation() -> None:
+    feed, expires = expiring_service(100)
     feed.apply(*expires)
     before = feed.record("i-0050").instance.incarnation
 
@@ -665,8 +667,8 @@ def test_an_orphan_is_nobodys_so_a_permanent_registration_is_a_new_life() -> Non
     assert feed.catalog.services.orphan_count == 69
 
 
-def test_an_orphan_can_be_deregistered_and_have_a_health_and_keeps_its_place() -> None:
-    feed, expires = fleet(100)
+def test_orphan_updates_keep_the_eviction_order() -> None:
+    feed, expires = expiring_service(100)
     feed.apply(*expires)
 
     feed.one(SetHealth("orders", "i-0030", "critical", "gone"))
@@ -678,8 +680,8 @@ def test_an_orphan_can_be_deregistered_and_have_a_health_and_keeps_its_place() -
     assert [change.record.instance.id for change in feed.changes] == ["i-0030", "i-0032"]
 
 
-def test_a_reason_that_says_more_than_the_lease_is_kept_on_an_orphan() -> None:
-    feed, expires = fleet(10)
+def test_orphan_keeps_its_own_reason() -> None:
+    feed, expires = expiring_service(10)
     feed.apply(*expires[:5])
     feed.one(SetHealth("orders", "i-0005", "critical", "disk full"))
     feed.one(Suspect(expires[6].session, expires[6].attachment))
@@ -690,7 +692,7 @@ def test_a_reason_that_says_more_than_the_lease_is_kept_on_an_orphan() -> None:
     assert feed.record("i-0006").why == "lease expired"
 
 
-def test_a_sweep_tells_services_by_name_on_every_replica() -> None:
+def test_sweep_visits_services_in_name_order() -> None:
     feed = Feed()
     for service in ("orders", "carts"):
         attachment = feed.attach("s-1")
@@ -705,14 +707,14 @@ def test_a_sweep_tells_services_by_name_on_every_replica() -> None:
     assert list(again.changed) == ["carts", "orders"]
 
 
-def test_a_sweep_of_nothing_does_nothing() -> None:
+def test_sweep_without_orphans_changes_nothing() -> None:
     feed = Feed()
 
     assert feed.one(Sweep()) == 0
     assert not feed.changes
 
 
-# The whole
+# Entries and determinism
 
 
 def test_cluster_time_never_runs_backwards() -> None:
@@ -748,7 +750,7 @@ def test_outcomes_are_parallel_to_the_parts() -> None:
     assert catalog.revision == 5
 
 
-def test_entries_come_in_order() -> None:
+def test_repeated_entry_index_is_an_error() -> None:
     catalog = Catalog()
     apply_entry(catalog, 5, LogBatch(1, []))
 
@@ -756,7 +758,7 @@ def test_entries_come_in_order() -> None:
         apply_entry(catalog, 5, LogBatch(1, []))
 
 
-def test_changes_are_told_in_the_order_in_which_they_happened() -> None:
+def test_changes_keep_the_order_of_the_commands() -> None:
     feed = Feed()
 
     feed.apply(
@@ -777,7 +779,7 @@ def test_changes_are_told_in_the_order_in_which_they_happened() -> None:
     assert feed.catalog.history.since("orders", 0) == feed.last.entry.unpacked(["orders"])
 
 
-def test_a_quiet_service_is_known_to_be_unchanged_however_short_the_history() -> None:
+def test_unchanged_service_needs_no_history() -> None:
     feed = Feed(Catalog(History(changes_max=1)))
     feed.one(Register(instance("i-1", "quiet")))
     for number in range(10):
@@ -789,18 +791,18 @@ def test_a_quiet_service_is_known_to_be_unchanged_however_short_the_history() ->
     assert feed.catalog.history.since("", 10) == feed.changes
 
 
-def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:
+def test_refusals_have_a_code_a_problem_and_a_fix() -> None:
     feed = Feed()
     feed.one(Register(instance()))
     feed.attach()
     commands: list[Command] = [
-        Register(instance(), "nobody"),
+        Register(instance(), "unknown"),
         Register(instance(incarnation=2**60)),
         Deregister("carts", "i-1"),
         Deregister("orders", "i-2"),
         Deregister("orders", "i-1", 99),
         SetHealth("orders", "i-2", "passing"),
-        Detach("nobody"),
+        Detach("unknown"),
         Attach("", "n-1", 0, 0),
     ]
 
@@ -812,19 +814,19 @@ def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:
         assert remedy.endswith(".")
 
 
-def test_sharing_equal_values_preserves_their_types() -> None:
+def test_equal_ports_and_weights_keep_their_types() -> None:
     feed = Feed()
     feed.one(Register(instance("i-1", port=1, weight=1.0)))
     feed.one(Register(instance("i-2", port=2, weight=2.0)))
     feed.one(Register(instance("i-3", port=2, weight=1.0)))
 
     for number in (1, 2, 3):
-        given = feed.record(f"i-{number}").instance
-        assert type(given.port) is int
-        assert type(given.weight) is float
+        stored = feed.record(f"i-{number}").instance
+        assert type(stored.port) is int
+        assert type(stored.weight) is float
 
 
-def test_the_same_entries_give_the_same_bytes() -> None:
+def test_same_entries_give_the_same_snapshot() -> None:
     first, second = Catalog(), Catalog()
     for index, batch in enumerate(batches(seed=3, count=400), 1):
         a, b = apply_entry(first, index, batch), apply_entry(second, index, batch)
@@ -835,7 +837,7 @@ def test_the_same_entries_give_the_same_bytes() -> None:
     check_invariants(first)
 
 
-def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
+def test_snapshot_does_not_depend_on_the_hash_seed() -> None:
     program = (
         "from tests.unit.server.catalog.workload import batches\n"
         "from waypost._server.catalog.apply import apply_entry\n"
@@ -843,18 +845,17 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
         "from waypost._server.catalog.state import Catalog\n"
         "import hashlib, msgspec\n"
         "catalog = Catalog()\n"
-        "told = hashlib.sha256()\n"
+        "trace = hashlib.sha256()\n"
         "for index, batch in enumerate(batches(seed=11, count=400), 1):\n"
-        "    told.update(msgspec.msgpack.encode(apply_entry(catalog, index, batch)))\n"
-        "print(catalog.services.orphan_count, catalog.services.instance_count, told.hexdigest())\n"
+        "    trace.update(msgspec.msgpack.encode(apply_entry(catalog, index, batch)))\n"
+        "print(catalog.services.orphan_count, catalog.services.instance_count, trace.hexdigest())\n"
         "print(hashlib.sha256(b''.join(dump(catalog))).hexdigest())\n"
     )
-    root = ROOT
 
     output = {
         subprocess.run(
             [sys.executable, "-c", program],
-            env={"PYTHONHASHSEED": seed, **guard_environment(root, root / "src")},
+            env={"PYTHONHASHSEED": seed, **guard_environment(ROOT, ROOT / "src")},
             capture_output=True,
             check=True,
             text=True,
@@ -866,28 +867,28 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
     assert len(output.pop().split()) == 4
 
 
-def test_a_drain_outlives_the_reconnection_of_its_provider() -> None:
+def test_drain_survives_the_providers_reconnect() -> None:
     feed = Feed()
     incarnation = feed.one(Register(instance()))
-    feed.one(SetHealth("orders", "i-1", "draining", "told to go"))
+    feed.one(SetHealth("orders", "i-1", "draining", "stopping"))
 
     feed.one(Register(instance(incarnation=incarnation)))
 
-    assert (feed.record().health, feed.record().why) == ("draining", "told to go")
+    assert (feed.record().health, feed.record().why) == ("draining", "stopping")
 
 
-def test_a_new_life_is_not_drained_by_what_was_said_to_the_old_one() -> None:
+def test_new_incarnation_does_not_inherit_a_drain() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.one(Register(instance()))
-    feed.one(SetHealth("orders", "i-1", "draining", "told to go"))
+    feed.one(SetHealth("orders", "i-1", "draining", "stopping"))
 
     feed.one(Register(instance(), "s-1"))
 
     assert feed.record().health == "passing"
 
 
-def test_requested_incarnation_does_not_raise_the_counter_of_a_secured_registry() -> None:
+def test_secured_counter_ignores_requested_incarnations() -> None:
     feed = Feed()
     feed.one(Secure("fingerprint"))
     feed.one(Register(instance(incarnation=2**52)))

@@ -74,7 +74,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
 WAITS = st.sampled_from([0, 0, 100, 6_000, 40_000])
 
 
-def shown(record: Record) -> Entry:
+def as_entry(record: Record) -> Entry:
     given = record.instance
     return {
         "service": given.service,
@@ -109,7 +109,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         self.catalog = Catalog(History(changes_max=25))
         self.naive = Naive()
         self.stamp_ms = 1_000
-        self.walk: Iterator[bytes] = iter(())
+        self.snapshot: Iterator[bytes] = iter(())
         self.written: list[bytes] = []
         self.expected: bytes | None = None
 
@@ -130,14 +130,14 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         assert set(applied.changed) == {entry["service"] for _, _, entry, _ in fresh}
         for service in applied.changed:
             changes = applied.entry.unpacked([service])
-            assert [(c.revision, c.kind, shown(c.record), c.at_ms) for c in changes] == [
+            assert [(c.revision, c.kind, as_entry(c.record), c.at_ms) for c in changes] == [
                 each for each in fresh if each[2]["service"] == service
             ]
 
     @initialize(first=st.integers(0, 9), second=st.integers(0, 9))
-    def start_a_service_that_the_guard_watches_over(self, first: int, second: int) -> None:
-        self.start_many("s-1", "orders", 0, first)
-        self.start_many("s-2", "orders", first, second)
+    def register_a_large_service(self, first: int, second: int) -> None:
+        self.register_many("s-1", "orders", 0, first)
+        self.register_many("s-2", "orders", first, second)
 
     @rule(parts=st.lists(st.lists(COMMANDS, max_size=6), max_size=3), later_ms=WAITS)
     def entry(self, parts: list[list[Command]], later_ms: int) -> None:
@@ -145,7 +145,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         self.apply(*parts)
 
     @rule(session=SESSIONS, service=SERVICES, first=st.integers(0, 6), count=st.integers(1, 8))
-    def start_many(self, session: str, service: str, first: int, count: int) -> None:
+    def register_many(self, session: str, service: str, first: int, count: int) -> None:
         instances = [
             Instance(service, f"i-{number}", "10.0.0.1", 1)
             for number in range(first, first + count)
@@ -159,7 +159,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         kind=st.sampled_from([Suspect, Expire, Expire]),
         later_ms=WAITS,
     )
-    def lose(self, sessions: list[str], kind: type[Suspect], later_ms: int) -> None:
+    def lose_sessions(self, sessions: list[str], kind: type[Suspect], later_ms: int) -> None:
         self.stamp_ms += later_ms
         self.apply(
             [
@@ -183,13 +183,13 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
     @rule()
     def begin_a_snapshot(self) -> None:
         self.expected = b"".join(dump(self.catalog))
-        self.walk = dump(self.catalog, chunk_bytes=1)
+        self.snapshot = dump(self.catalog, chunk_bytes=1)
 
     @precondition(lambda self: self.expected is not None)
     @rule(steps=st.integers(1, 4))
-    def write_on(self, steps: int) -> None:
+    def continue_the_snapshot(self, steps: int) -> None:
         for _ in range(steps):
-            chunk = next(self.walk, None)
+            chunk = next(self.snapshot, None)
             if chunk is None:
                 assert b"".join(self.written) == self.expected
                 self.expected = None
@@ -198,25 +198,25 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
             self.written.append(chunk)
 
     @rule()
-    def read_back(self) -> None:
+    def reload(self) -> None:
         before = digest(self.catalog)
         loaded = load(dump(self.catalog), changes_max=25)
         assert digest(loaded) == before
         assert loaded.history.floor == self.catalog.history.floor
         self.catalog = loaded
-        # A snapshot that is being written stays with the catalog that was left.
+        # A snapshot in progress continues to read the previous catalog.
 
     @invariant()
-    def the_same_instances(self) -> None:
+    def instances_match(self) -> None:
         records = [
-            shown(record)
+            as_entry(record)
             for name in self.catalog.service_names()
             for record in (self.catalog.service(name) or {}).values()
         ]
         assert by_identity(records) == by_identity(self.naive.entries)
 
     @invariant()
-    def the_same_sessions(self) -> None:
+    def sessions_match(self) -> None:
         sessions: dict[str, Any] = {
             session.id: {
                 "node": session.node,
@@ -228,11 +228,11 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         }
         assert sessions == self.naive.sessions
         for session in self.catalog.sessions:
-            held = [shown(record) for record in self.catalog.held(session)]
+            held = [as_entry(record) for record in self.catalog.held(session)]
             assert held == self.naive._of(session.id)
 
     @invariant()
-    def the_same_queue_for_eviction(self) -> None:
+    def eviction_queues_match(self) -> None:
         for name in ("orders", "carts"):
             service = self.catalog.services.by_name.get(name)
             orphans = [] if service is None else list(service.orphans)
@@ -253,11 +253,13 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
                 if changes is None:
                     assert cursor < floor
                     continue
-                assert [(c.revision, c.kind, shown(c.record), c.at_ms) for c in changes] == expected
+                assert [
+                    (c.revision, c.kind, as_entry(c.record), c.at_ms) for c in changes
+                ] == expected
                 assert self.catalog.may_have_changed(service, cursor) == bool(expected)
 
     @invariant()
-    def the_counts_are_right(self) -> None:
+    def counters_match(self) -> None:
         assert self.catalog.serial == self.naive.serial
         assert self.catalog.now_ms == self.naive.now_ms
         check_invariants(self.catalog)
@@ -267,7 +269,7 @@ CatalogAgainstNaive.TestCase.settings = settings(
     max_examples=40,
     stateful_step_count=30,
     deadline=None,
-    # Without the phase that explains a failure: it traces every line, and takes minutes.
+    # The explain phase is omitted, because it traces every line and takes minutes.
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
 )
-test_the_catalog_does_what_its_slow_twin_does = CatalogAgainstNaive.TestCase
+test_catalog_matches_the_reference = CatalogAgainstNaive.TestCase

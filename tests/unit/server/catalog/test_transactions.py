@@ -104,8 +104,8 @@ def transact(feed: Feed, *operations: Operation) -> Transacted:
     return decode_transacted(outcome)
 
 
-def known(catalog: Catalog) -> object:
-    """All that is known beside revisions, and whether the indexes of it agree."""
+def contents(catalog: Catalog) -> object:
+    """Check the catalog's indexes, and return its contents without revisions."""
     records = [
         record
         for name in catalog.service_names()
@@ -119,8 +119,14 @@ def known(catalog: Catalog) -> object:
     assert catalog.checks.count == sum(map(len, owners))
     return (
         [
-            (structs.replace(it.instance, incarnation=0), it.health, it.why, it.suspect, it.session)
-            for it in records
+            (
+                structs.replace(each.instance, incarnation=0),
+                each.health,
+                each.why,
+                each.suspect,
+                each.session,
+            )
+            for each in records
         ],
         [[structs.replace(each, revision=0, since_ms=0) for each in states] for states in owners],
         {name: each.address for name, each in catalog.nodes.entries.items()},
@@ -141,13 +147,13 @@ def without_numbers(found: list[TransactionEntry]) -> object:
 
 @settings(max_examples=200)
 @given(st.lists(BEFORE, max_size=6), st.lists(OPERATIONS, min_size=1, max_size=6))
-def test_it_does_all_that_its_operations_do_one_by_one_or_nothing(
+def test_transaction_equals_its_operations_or_nothing(
     before: list[Command], operations: list[Operation]
 ) -> None:
     feed = Feed()
     feed.apply(Attach("s-1", "n-1", 10_000, 2_000))
     feed.apply(*before)
-    was, revision = known(feed.catalog), feed.catalog.revision
+    contents_before, revision = contents(feed.catalog), feed.catalog.revision
     one_by_one = Feed(load(dump(feed.catalog)))
     copy = Feed(load(dump(feed.catalog)))
 
@@ -155,23 +161,23 @@ def test_it_does_all_that_its_operations_do_one_by_one_or_nothing(
 
     if done.missed:
         assert (done.pairs, done.found) == ([], [])
-        assert known(feed.catalog) == was
+        assert contents(feed.catalog) == contents_before
         assert feed.changes == []
         assert feed.last.rechecked == {}
         assert feed.last.touched is None
         assert feed.catalog.nodes.revision <= revision
         assert feed.catalog.checks.revision <= revision
-    elif all(getattr(each, "cas", -1) <= 0 for each in operations):  # or revisions would differ
+    elif all(getattr(each, "cas", -1) <= 0 for each in operations):  # Revisions would differ.
         each_done = [transact(one_by_one, operation) for operation in operations]
         assert not any(each.missed for each in each_done)
-        assert known(one_by_one.catalog) == known(feed.catalog)
+        assert contents(one_by_one.catalog) == contents(feed.catalog)
         found = [found for each in each_done for found in each.found]
         assert without_numbers(found) == without_numbers(done.found)
     assert transact(copy, *operations) == done
     assert digest(load(dump(feed.catalog))) == digest(feed.catalog)
 
 
-def test_a_check_that_is_found_once_another_of_its_id_has_gone_belongs_to_its_instance() -> None:
+def test_shared_check_id_resolves_to_the_remaining_instance() -> None:
     feed = Feed()
     for service in ("carts", "orders"):
         feed.one(Register(instance("a", service, node="m-1")))
@@ -188,7 +194,7 @@ def test_a_check_that_is_found_once_another_of_its_id_has_gone_belongs_to_its_in
     assert done.found[0].record.instance.service == "orders"
 
 
-def test_a_session_ends_after_the_last_operation() -> None:
+def test_lock_session_ends_after_the_last_operation() -> None:
     feed = Feed()
     feed.apply(PutCheck("", "", "m-1", Check("up", kind="manual"), "passing"))
     feed.apply(OpenLockSession("h", "", "m-1", 0, "release", 0, ("up",), ()))
@@ -229,12 +235,12 @@ def test_operations_that_no_api_sends_still_get_an_outcome() -> None:
     assert not any(isinstance(outcome, Refused) for outcome in feed.last.outcomes[0])
 
 
-def test_a_transaction_in_an_older_log_and_its_outcome_read_as_they_did() -> None:
-    retained = "920a91919224939720a16bc4017600ffa0a09425a16bc2c29426a16b03c0"
+def test_frozen_transaction_and_outcome_are_decoded() -> None:
+    frozen = "920a91919224939720a16bc4017600ffa0a09425a16bc2c29426a16b03c0"
 
     command = Transact([PutKey("k", b"v"), ReadKey("k"), CheckKey("k", 3)])
 
-    assert decode_batch(bytes.fromhex(retained)).parts == [[command]]
+    assert decode_batch(bytes.fromhex(frozen)).parts == [[command]]
     assert decode_transacted(bytes.fromhex("929091920192a76d697373696e67a0")) == Transacted(
         [], [(1, Miss("missing"))]
     )

@@ -20,7 +20,7 @@ def succeeds(catalog: Catalog, at_ms: int, command: Command) -> bool:
     ]
 
 
-def test_an_invite_is_good_for_one_key_until_its_time_is_over() -> None:
+def test_invite_admits_one_key_until_it_expires() -> None:
     catalog, admit = Catalog(), AdmitNode(b"key", "b", invite=b"i")
     assert succeeds(catalog, 0, PutInvite(b"i", "", 100))
     assert succeeds(catalog, 1, admit)
@@ -31,14 +31,14 @@ def test_an_invite_is_good_for_one_key_until_its_time_is_over() -> None:
     assert not succeeds(catalog, 100, admit)
 
 
-def test_a_key_that_was_dismissed_is_not_admitted_again() -> None:
+def test_dismissed_key_is_not_admitted_again() -> None:
     catalog = Catalog()
     assert succeeds(catalog, 0, DismissNode(b"key", "b", 2))
 
     assert not succeeds(load(dump(catalog)), 1, AdmitNode(b"key", "c", 7))
 
 
-def test_of_two_changes_of_the_secret_at_once_only_the_first_counts() -> None:
+def test_only_the_first_concurrent_secret_change_wins() -> None:
     catalog = Catalog()
     assert [succeeds(catalog, 0, Secure(each)) for each in "ab"] == [True, False]
     assert [succeeds(catalog, 0, RotateSecret(each, "a", (), 1)) for each in "cd"] == [True, False]

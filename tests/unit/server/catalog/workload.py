@@ -43,33 +43,35 @@ STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
 
 
 def batches(seed: int, count: int) -> Iterator[LogBatch]:
-    """Make entries that reach every command, refusals and the eviction guard included.
+    """Yield entries for instances, sessions, checks and keys, including refusals and evictions.
 
-    What they say depends on what a catalog makes of them: one that differs soon differs in all.
+    Each entry depends on the result of the previous ones, so any divergence spreads.
     """
     rng = random.Random(seed)
-    looks = random.Random(f"checks of {seed}")
-    known = Catalog()
-    writes = _origins(random.Random(seed))
-    keyed = random.Random(seed)
+    checks_rng = random.Random(f"checks of {seed}")
+    catalog = Catalog()
+    origin_source = _origins(random.Random(seed))
+    keys_rng = random.Random(seed)
     stamp_ms = 1_000
     for index in range(1, count + 1):
         stamp_ms += rng.choice((0, 10, 500, 3_000))
         parts = [
-            [_command(rng, known) for _ in range(rng.randint(1, 12))]
+            [_command(rng, catalog) for _ in range(rng.randint(1, 12))]
             for _ in range(rng.randint(1, 4))
         ]
-        if looks.random() < 0.5:
-            parts[-1] += [_check_command(looks, known) for _ in range(looks.randint(1, 4))]
-        origins = [next(writes) for _ in parts]
-        parts.append([_key_command(keyed, known) for _ in range(keyed.randint(1, 4))])
+        if checks_rng.random() < 0.5:
+            parts[-1] += [
+                _check_command(checks_rng, catalog) for _ in range(checks_rng.randint(1, 4))
+            ]
+        origins = [next(origin_source) for _ in parts]
+        parts.append([_key_command(keys_rng, catalog) for _ in range(keys_rng.randint(1, 4))])
         batch = LogBatch(stamp_ms, parts, [*origins, None])
-        apply_entry(known, index, batch)
+        apply_entry(catalog, index, batch)
         yield batch
 
 
 def _origins(rng: random.Random) -> Iterator[Origin | None]:
-    """Make origins of six clients, mostly new ones, and overtaken and repeated ones among them."""
+    """Yield origins of six clients. Most are new, and some are out of order or repeated."""
     last = 0
     while True:
         last += rng.choice((1, 1, 1, 5))
@@ -77,10 +79,10 @@ def _origins(rng: random.Random) -> Iterator[Origin | None]:
         yield rng.choice((None, Origin(f"c-{rng.randrange(6)}", seq)))
 
 
-def _key_command(rng: random.Random, known: Catalog) -> Command:
+def _key_command(rng: random.Random, catalog: Catalog) -> Command:
     key = rng.choice("ab") + "/" + rng.choice("xyz") * rng.randrange(3)
     holder = f"h-{rng.randrange(4)}"
-    pair = known.keys.find(key)
+    pair = catalog.keys.find(key)
     revision = rng.choice((-1, 0, 7 if pair is None else pair.revision))
     value = rng.choice((b"", b"one", b"two"))
     match rng.choices(range(8), (20, 5, 2, 6, 3, 6, 5, 1))[0]:
@@ -100,10 +102,10 @@ def _key_command(rng: random.Random, known: Catalog) -> Command:
         case 6:
             return Transact([PutKey(key, value), ReadKey("a", is_prefix=True), CheckKey("b/x")])
         case _:
-            return FireEvent(f"e-{known.revision}", "deploy", value)
+            return FireEvent(f"e-{catalog.revision}", "deploy", value)
 
 
-def _check_command(rng: random.Random, known: Catalog) -> Command:
+def _check_command(rng: random.Random, catalog: Catalog) -> Command:
     service, instance_id, node = rng.choice(("orders", "carts")), f"i-{rng.randrange(40)}", ""
     check_id = rng.choice(("http", "tcp", "ttl"))
     if rng.random() < 0.2:
@@ -124,7 +126,7 @@ def _check_command(rng: random.Random, known: Catalog) -> Command:
             return DropNode(rng.choice(("m-1", "m-2")))
         case _:
             on = rng.choice(("", "m-1", "m-2"))
-            records = known.service(service or "orders") or {}
+            records = catalog.service(service or "orders") or {}
             record = records.get(instance_id)
             if record is None:
                 register = Register(Instance("orders", instance_id, "10.0.0.1", 1, node=on))
@@ -136,12 +138,12 @@ def _check_command(rng: random.Random, known: Catalog) -> Command:
             return RegisterChecked(register, tuple(Check(each, kind="manual") for each in ids))
 
 
-def _command(rng: random.Random, known: Catalog) -> Command:
+def _command(rng: random.Random, catalog: Catalog) -> Command:
     service = rng.choice(("orders", "carts", "team-a/users"))
     instance_id = f"i-{rng.randrange(40)}"
     session = f"s-{rng.randrange(4)}"
-    incarnation = rng.choice((0, 0, 0, rng.randrange(1, known.serial + 9)))
-    opened = known.sessions.find(session)
+    incarnation = rng.choice((0, 0, 0, rng.randrange(1, catalog.serial + 9)))
+    opened = catalog.sessions.find(session)
     attachment = 0 if opened is None else opened.attachment
     match rng.choices(range(8), (60, 6, 10, 5, 1, 6, 3, 3))[0]:
         case 0:

@@ -43,7 +43,7 @@ def files_in(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
-def write_identity(directory: Path) -> None:
+def recreate_identity(directory: Path) -> None:
     """Recreate the identity file as the error about a damaged one advises."""
     report = inspect_directory(directory).directory
     identity = {"format": FORMAT, "cluster": report.cluster, "node": "old", "nid": report.node}
@@ -83,7 +83,7 @@ async def test_damaged_identity_can_be_recreated(directory: Path) -> None:
     with pytest.raises(CorruptData, match=rf'"format": {FORMAT}, .*snapshot inspect'):
         await open_and_write(directory)
 
-    write_identity(directory)
+    recreate_identity(directory)
 
     assert await open_and_write(directory) == (13, BILLING)
 

@@ -1,7 +1,7 @@
 """The sorted key-value table, with tombstones for deleted keys.
 
 Each key has its own revision. The revision of a prefix is that of the latest change under it,
-including deletions, which are recorded as tombstones (*graves* in the code). As in Consul, a prefix
+including deletions, which are recorded as *tombstones*. As in Consul, a prefix
 without keys has the revision of the latest change to any key. A client that polls several prefixes
 in turn therefore does not block on an empty prefix while another one changes. The revision of a
 prefix never decreases:
@@ -30,7 +30,7 @@ from waypost.model import Revision
 
 PAIR_BYTES: Final = 256
 """The approximate memory overhead of a pair, in addition to its key and value."""
-GRAVES_MAX: Final = 4_096
+TOMBSTONES_MAX: Final = 4_096
 """The maximum number of tombstones, which record deleted keys.
 
 Computing the revision of a prefix scans the tombstones, so the limit keeps that scan short.
@@ -70,9 +70,9 @@ class KeyTable:
         "_by_key",
         "_chunks",
         "_grave_keys",
-        "_graves",
         "_held",
         "_starts",
+        "_tombstones",
         "forgotten",
         "is_read",
         "revision",
@@ -95,7 +95,7 @@ class KeyTable:
         self._starts: list[str] = []
         self._chunks: list[list[Pair]] = []
         self._held: dict[str, dict[str, None]] = {}
-        self._graves: dict[str, Revision] = {}
+        self._tombstones: dict[str, Revision] = {}
         """The tombstones of deleted keys and prefixes, oldest first."""
         self._grave_keys: list[str] = []
 
@@ -152,7 +152,7 @@ class KeyTable:
             key = self._grave_keys[at]
             if not key.startswith(prefix):
                 break
-            latest = max(latest, self._graves[key])
+            latest = max(latest, self._tombstones[key])
         return latest
 
     # Modification
@@ -200,7 +200,7 @@ class KeyTable:
         low = bisect_left(self._grave_keys, prefix)
         high = low
         while high < len(self._grave_keys) and self._grave_keys[high].startswith(prefix):
-            del self._graves[self._grave_keys[high]]
+            del self._tombstones[self._grave_keys[high]]
             high += 1
         del self._grave_keys[low:high]
         if prefix:
@@ -255,12 +255,12 @@ class KeyTable:
                 del self._held[pair.holder]
 
     def _bury(self, key: str, revision: Revision) -> None:
-        if self._graves.pop(key, None) is None:
+        if self._tombstones.pop(key, None) is None:
             insort(self._grave_keys, key)
-        self._graves[key] = revision
-        if len(self._graves) > GRAVES_MAX:
-            for oldest in list(islice(self._graves, GRAVES_MAX // _FORGOTTEN_SHARE)):
-                self.forgotten = self._graves.pop(oldest)
+        self._tombstones[key] = revision
+        if len(self._tombstones) > TOMBSTONES_MAX:
+            for oldest in list(islice(self._tombstones, TOMBSTONES_MAX // _FORGOTTEN_SHARE)):
+                self.forgotten = self._tombstones.pop(oldest)
                 del self._grave_keys[bisect_left(self._grave_keys, oldest)]
 
     # Snapshot support (see ``snapshot_format``)
@@ -269,14 +269,14 @@ class KeyTable:
         """Return the current chunks, which will not be modified while ``is_read`` is True."""
         return self._chunks.copy()
 
-    def graves(self) -> list[tuple[str, Revision]]:
+    def tombstones(self) -> list[tuple[str, Revision]]:
         """Return a copy of the tombstones, oldest first."""
-        return list(self._graves.items())
+        return list(self._tombstones.items())
 
-    def restore_graves(self, graves: list[tuple[str, Revision]]) -> None:
+    def restore_tombstones(self, tombstones: list[tuple[str, Revision]]) -> None:
         """Restore tombstones from a snapshot, preserving their order."""
-        self._graves.update(graves)
-        for key, _ in graves:
+        self._tombstones.update(tombstones)
+        for key, _ in tombstones:
             insort(self._grave_keys, key)
 
     def restore_pair(self, pair: Pair) -> None:

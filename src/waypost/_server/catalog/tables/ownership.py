@@ -9,7 +9,7 @@ from waypost._protocol.identities import Quota
 from waypost.errors import Rejected
 from waypost.model import InstanceKey
 
-Thing = tuple[str, str]
+Resource = tuple[str, str]
 """The identifier of a resource that counts toward a quota.
 
 An instance is identified by (service, instance id). A key, node, session or lock session is
@@ -21,7 +21,7 @@ OVERRIDE: Final = "\0override"
 ROUTING: Final = "\0routing"
 
 
-def override_thing(key: InstanceKey) -> Thing:
+def override_resource(key: InstanceKey) -> Resource:
     """Return the identifier of an instance's override. An instance id contains no slash."""
     return OVERRIDE, "/".join(key)
 
@@ -49,13 +49,13 @@ class OwnerTable:
     __slots__ = ("_things", "owned", "totals")
 
     def __init__(self) -> None:
-        self.owned: dict[Thing, Share] = {}
+        self.owned: dict[Resource, Share] = {}
         """The quota usage of each resource.
 
         Do not mutate the values, because a snapshot may be reading them.
         """
         self.totals: dict[str, Share] = {}
-        self._things: dict[str, dict[Thing, None]] = {}
+        self._things: dict[str, dict[Resource, None]] = {}
         """The resources of each identity, in the same order as in ``owned``."""
 
     def total_of(self, name: str) -> Share:
@@ -64,28 +64,28 @@ class OwnerTable:
     def owns_any(self, name: str) -> bool:
         return bool(self._things.get(name))
 
-    def put(self, thing: Thing, share: Share) -> None:
-        self.release(thing)
+    def put(self, resource: Resource, share: Share) -> None:
+        self.release(resource)
         total = self.totals[share.owner] = self.total_of(share.owner)
         total.add(share)
         # Reuse one string object for the owner name in all entries, to save memory.
         share.owner = total.owner
-        self.owned[thing] = share
-        self._things.setdefault(share.owner, {})[thing] = None
+        self.owned[resource] = share
+        self._things.setdefault(share.owner, {})[resource] = None
 
-    def release(self, thing: Thing) -> None:
-        share = self.owned.pop(thing, None)
+    def release(self, resource: Resource) -> None:
+        share = self.owned.pop(resource, None)
         if share is not None:
             self.totals[share.owner].add(share, -1)
-            del self._things[share.owner][thing]
+            del self._things[share.owner][resource]
 
-    def release_all(self, name: str) -> list[Thing]:
+    def release_all(self, name: str) -> list[Resource]:
         """Remove all of an identity's resources from the table, and return their keys."""
-        things = list(self._things.pop(name, ()))
-        for thing in things:
-            del self.owned[thing]
+        resources = list(self._things.pop(name, ()))
+        for resource in resources:
+            del self.owned[resource]
         self.totals.pop(name, None)
-        return things
+        return resources
 
     def overrun(self, name: str, quota: Quota) -> Refused | None:
         """Return a refusal if an identity already uses more than its quota."""
@@ -99,14 +99,14 @@ class OwnerTable:
                 )
         return None
 
-    def excess(self, charges: dict[Thing, Share], quota: Quota) -> Refused | None:
+    def excess(self, charges: dict[Resource, Share], quota: Quota) -> Refused | None:
         """Return a refusal if the usage in ``charges`` would exceed the owner's quota.
 
         All entries in ``charges`` must have the same owner.
         """
         owner, instances, checks, size = "", 0, 0, 0
-        for thing, share in charges.items():
-            owner, before = share.owner, self.owned.get(thing)
+        for resource, share in charges.items():
+            owner, before = share.owner, self.owned.get(resource)
             if before is None or before.owner != owner:
                 before = _NOTHING
             instances += share.instances - before.instances

@@ -8,7 +8,7 @@ from tests.support.native_harness import NativeHarness
 from tests.support.native_peer import Peer, number
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import token_for
-from tests.unit.server.catalog.test_permissions import ANYTHING, REQUESTS
+from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
 from waypost._protocol.identities import ANYONE, Grants, sha256_of

@@ -1,0 +1,31 @@
+"""The expected permissions of the native requests."""
+
+from waypost._protocol import wire
+
+ANYTHING = "any registered"
+"""Marks an operation that every identity may run, whatever its grants."""
+REQUESTS: dict[int, set[str]] = {
+    wire.RESOLVE: {"resolve orders", "register orders", "operate orders"},
+    wire.WATCH: {"resolve orders", "register orders", "operate orders"},
+    wire.EXPIRED: {"resolve orders", "register orders", "operate orders"},
+    wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
+    wire.CHECKS: {"register orders", "operate orders"},
+    wire.DRAIN: {"register orders", "operate orders"},
+    wire.VERIFY: {"register orders", "operate orders"},
+    wire.LOAD: {"register orders", "operate orders"},
+    **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
+    wire.CLUSTER: set(),
+    wire.BACKUP: set(),
+    wire.ACCESS: set(),
+    wire.AUDIT: set(),
+    wire.SIGHTINGS: set(),
+    wire.LOGIN: {ANYTHING},
+    # These requests are filtered, concern only the connection, or are authorized per command.
+    **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
+    **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},
+    **{
+        kind: {ANYTHING}
+        for kind in (wire.INSPECT, wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)
+    },
+}
+"""The grants that each suffice to send a request about the service ``orders``."""
