@@ -11,6 +11,8 @@ import asyncio
 import functools
 import gc
 import inspect
+import socket
+from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any
 
@@ -23,6 +25,28 @@ TIMEOUT_FRACTION = 0.9
 TASK_EXIT_TIMEOUT_S = 2
 
 _timeout_key = pytest.StashKey[float]()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _close_late_connections() -> Iterator[None]:
+    """Close a connection that asyncio accepted in the iteration before its server closed.
+
+    asyncio leaves such a socket to the garbage collector. That is harmless, but the
+    ``ResourceWarning`` would fail any test whose client or peer reconnects at that moment.
+    """
+    set_up = vars(BaseSelectorEventLoop)["_accept_connection2"]
+
+    async def set_up_or_close(
+        loop: object, factory: object, accepted: socket.socket, *args: Any, **kwargs: Any
+    ) -> None:
+        if any(isinstance(each, asyncio.Server) and not each.is_serving() for each in args):
+            accepted.close()
+        else:
+            await set_up(loop, factory, accepted, *args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BaseSelectorEventLoop, "_accept_connection2", set_up_or_close)
+        yield
 
 
 @pytest.fixture

@@ -26,14 +26,9 @@ async def tcp_server(handler: Handler, port: int = 0) -> AsyncIterator[int]:
     try:
         yield server.sockets[0].getsockname()[1]
     finally:
-        # asyncio leaks a socket that it has accepted but not yet set up when the server closes.
-        if isinstance(loop := asyncio.get_running_loop(), asyncio.SelectorEventLoop):
-            loop.remove_reader(server.sockets[0])
-        else:
-            server.close()
+        server.close()
         for _ in range(_ACCEPT_ITERATIONS):
             await asyncio.sleep(0)
-        server.close()
         for task, writer in connections.items():
             assert task is not None
             writer.transport.abort()

@@ -109,7 +109,7 @@ def test_permanent_instance_is_resent_only_after_data_loss() -> None:
     assert len(registrations.due()) == 1
 
 
-def test_in_flight_registration_stays_in_flight_when_the_session_attaches() -> None:
+def test_attach_does_not_resend_an_in_flight_registration() -> None:
     registrations = DesiredState()
     registrations.add(desired())
     (due,) = registrations.due()

@@ -127,7 +127,7 @@ async def test_expired_instance_is_dropped_when_it_stops_listening(harness: Expi
     await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
 
 
-async def test_slow_name_lookup_does_not_make_an_expired_instance_look_dead(
+async def test_slow_name_lookup_does_not_drop_an_expired_instance(
     harness: ExpiryHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = NameServer()

@@ -242,7 +242,7 @@ async def test_listeners_get_no_changes_of_hidden_services() -> None:
         assert SECRET not in repr(filtered)
 
 
-async def test_dns_shows_own_nodes_instead_of_a_hidden_service_named_consul() -> None:
+async def test_dns_lists_own_nodes_if_a_consul_service_is_hidden() -> None:
     async with registry_with_secrets() as (features, view):
         await features.registry.register(Instance("consul", SECRET, "127.0.0.1", 1), ttl_ms=0)
         dns = CatalogView(view, "127.0.0.1:8300")

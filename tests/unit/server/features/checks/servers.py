@@ -28,12 +28,12 @@ class Target:
 @asynccontextmanager
 async def target(handler: Handler, bound: socket.socket | None = None) -> AsyncIterator[Target]:
     """Serve on a new port, or on a given socket that is bound and does not listen yet."""
-    server_target = Target(handler)
+    new_target = Target(handler)
     sock = bound or socket.create_server(("127.0.0.1", 0))
-    server = await asyncio.start_server(server_target.serve, sock=sock)
-    server_target.port = server.sockets[0].getsockname()[1]
+    server = await asyncio.start_server(new_target.serve, sock=sock)
+    new_target.port = server.sockets[0].getsockname()[1]
     try:
-        yield server_target
+        yield new_target
     finally:
         server.close()
 
