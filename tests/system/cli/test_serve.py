@@ -346,7 +346,7 @@ def test_insecure_option_opens_a_public_registry(cli: Cli) -> None:
     with cli.serve("--host", "0.0.0.0", "--insecure") as node:
         port = node.address.rpartition(":")[2]
 
-        assert node.address.startswith("0.0.0.0:")
+        assert node.ready["native"].startswith("0.0.0.0:")
         assert cli.run("status", server=f"127.0.0.1:{port}").code == 0
 
 
