@@ -143,6 +143,10 @@ def waypost(python: str, nodes: int, *options: str) -> Iterator[Server]:
         (processes.directory / "secret").touch(0o600)
         (processes.directory / "secret").write_text(os.urandom(32).hex())
         secret = ("--secret-file", str(processes.directory / "secret"))
+        if not has_disk:
+            # A baseline without this command creates the registry itself.
+            init = python, "-m", "waypost", "cluster", "init", *options
+            subprocess.run(init, capture_output=True, check=False)
         pids = {
             name: processes.start(
                 *(python, "-m", "waypost", "serve", "--name", name, *secret, *tls.HIGH_LIMITS),

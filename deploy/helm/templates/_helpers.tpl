@@ -23,6 +23,16 @@ app.kubernetes.io/component: node
 {{- end -}}
 {{- end }}
 
+{{- define "waypost.etcdOptions" -}}
+- --etcd={{ join "," .Values.etcd.endpoints }}
+- --etcd-prefix={{ .Values.etcd.prefix }}
+{{- if .Values.etcd.tlsSecret }}
+- --etcd-ca=/etc/etcd/ca.crt
+- --etcd-cert=/etc/etcd/tls.crt
+- --etcd-key=/etc/etcd/tls.key
+{{- end }}
+{{- end }}
+
 {{- define "waypost.secretVolume" -}}
 - name: secret
   secret: {secretName: {{ .Values.existingSecret | default .Release.Name | quote }}, defaultMode: 288}

@@ -98,13 +98,7 @@ spec:
             - --public-name={{ include "waypost.host" . }}
             - --secret-file=/etc/waypost/secret
             {{- if $etcd.endpoints }}
-            - --etcd={{ join "," $etcd.endpoints }}
-            - --etcd-prefix={{ $etcd.prefix }}
-            {{- if $etcd.tlsSecret }}
-            - --etcd-ca=/etc/etcd/ca.crt
-            - --etcd-cert=/etc/etcd/tls.crt
-            - --etcd-key=/etc/etcd/tls.key
-            {{- end }}
+            {{- include "waypost.etcdOptions" . | nindent 12 }}
             {{- else }}
             - --backup-dir=/var/lib/waypost/backups
             {{- end }}

@@ -4,6 +4,7 @@ Commands that change the membership wait for the change to complete and then pri
 """
 
 import sys
+from contextlib import closing
 from typing import Any, Final
 
 import click
@@ -12,10 +13,12 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for
 from waypost._cli.client_calls import run
-from waypost._cli.options import Word, is_given, json_option, server_option
+from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
+from waypost._cli.options import Word, is_given, json_option, server_option, with_options
 from waypost._cli.recover import recover
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import read_status, request_access, request_cluster
+from waypost._client.extras import require_server
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.wire import (
@@ -66,6 +69,36 @@ def secret() -> None:
     Keep the secret private. Anyone who has it can add a node and read or change all data.
     """
     output.print_line(generate_cluster_secret())
+
+
+@cluster.command("init")
+@with_options(*ETCD_OPTIONS)
+@json_option
+def init(**options: Any) -> int | None:
+    """Create an empty registry in etcd, for diskless nodes.
+
+    Run this command once, with the etcd options of 'waypost serve'. A node that has a secret never
+    creates a registry, because it cannot distinguish its first start from a loss of etcd's data.
+    An existing registry is left unchanged.
+    """
+    if not options["etcd"]:
+        raise click.UsageError("Only a registry in etcd needs this command. Add --etcd URL.")
+    settings = etcd_settings(is_member=False, **options)
+    require_server()
+    from waypost._server.engine.etcd.log_setup import create_registry
+    from waypost._server.interop.etcd.client import EtcdClient
+
+    async def create() -> None:
+        with closing(EtcdClient(settings)) as client:
+            is_new = await create_registry(client, settings.prefix)
+        if not output.is_for_people():
+            output.print_json({"prefix": settings.prefix, "created": is_new})
+        elif is_new:
+            echo(f"Created an empty registry under {settings.prefix}. You can start the nodes now.")
+        else:
+            echo(f"A registry already exists under {settings.prefix}. It was left unchanged.")
+
+    return run(create(), "create the registry", options["etcd"])
 
 
 @cluster.command("invite")

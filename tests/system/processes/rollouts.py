@@ -101,6 +101,8 @@ class Scenario:
         Path("secret").write_text(m.call("a", "cluster", "secret").out)
         members = ",".join(f"{name}={m.hosts[name]}:8300" for name in "abc")
         log = ["--cluster", members] if engine == "raft" else start_etcd(m)
+        if engine == "etcd":
+            assert m.call("a", "cluster", "init", *log).code == 0
         for name in "abc":
             m.started_with[name] = ["serve", "--name", name, "--secret-file", "secret", *log]
             m.started_with[name] += ["--host", m.hosts[name]]

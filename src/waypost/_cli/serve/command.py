@@ -25,6 +25,7 @@ from typing import Any, Final
 import click
 
 from waypost._cli import exits
+from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
 from waypost._cli.options import Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
@@ -32,10 +33,8 @@ from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
     API_OPTIONS,
-    ETCD_OPTIONS,
     PORT,
     api_arguments,
-    etcd_settings,
     read_address,
 )
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs

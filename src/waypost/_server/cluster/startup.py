@@ -176,13 +176,20 @@ async def _open_over_etcd(
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
 ) -> Node:
-    """Start a diskless node that stores its data in etcd, creating the registry if necessary."""
+    """Start a diskless node that stores its data in etcd.
+
+    Only a node without a secret creates a missing registry. An empty replacement for a secured
+    registry would look healthy, but would lack all tokens and permanent instances.
+    """
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
     with contextlib.closing(EtcdClient(etcd)) as client:
         cluster, epoch = await find_epoch(
-            client, etcd.prefix, accept_restored=config.accept_data_loss
+            client,
+            etcd.prefix,
+            may_create=not (config.must_be_secured or config.secret_file),
+            accept_restored=config.accept_data_loss,
         )
         registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
     node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))

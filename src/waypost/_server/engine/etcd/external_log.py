@@ -271,10 +271,14 @@ class EtcdEpoch:
                 )
             return
         if kind == KIND_SEAL and not self._me.hello.has_disk:
-            raise Unavailable(
+            error = Unavailable(
                 "The cluster has switched to a new log, which this node cannot follow while "
                 "it is running. Restart this node."
             )
+            if not self.log.is_started:
+                raise error
+            self.ended(error)  # The watch would take a raised error for an outage of etcd.
+            return
         core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 

@@ -123,6 +123,8 @@ class Current(msgspec.Struct, frozen=True):
     format: int
     cluster: str
     epoch: bytes
+    has_log: bool = False
+    """True once a node has created the epoch's log. A missing log has then been deleted."""
 
 
 class LiveNode(msgspec.Struct, frozen=True):

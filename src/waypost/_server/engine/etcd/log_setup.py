@@ -32,6 +32,7 @@ from waypost._server.engine.etcd.preflight import check
 from waypost._server.engine.etcd.restores import (
     accept_restore,
     loss_error,
+    read_registry_id,
     require_not_restored,
     restore_error,
 )
@@ -59,43 +60,62 @@ class State(msgspec.Struct, frozen=True):
     bytes: int
 
 
+async def create_registry(client: EtcdClient, root: str) -> bool:
+    """Create an empty registry under the etcd prefix ``root``. Return False if there is one.
+
+    The first node that starts then creates the registry's log.
+    """
+    key, cluster = current_key(root), secrets.token_hex(8)
+    nid = secrets.randbelow((1 << 32) - 1) + 1
+    epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
+    value = _current(cluster, epoch, has_log=False)
+    for _ in range(_ATTEMPTS):
+        try:
+            response = await client.txn(
+                [rpc.created_at(key, 0)], [rpc.put(key, value)], [rpc.get(key)]
+            )
+        except TimedOut:
+            continue  # The next attempt shows whether this one succeeded.
+        return response.succeeded or response.ranges[0].one.value == value
+    raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
+
+
 async def find_epoch(
-    client: EtcdClient, root: str, *, accept_restored: bool = False
+    client: EtcdClient, root: str, *, may_create: bool, accept_restored: bool = False
 ) -> tuple[str, Epoch]:
     """Return the cluster id and newest epoch of the registry under the etcd prefix ``root``.
 
-    If there is no registry under ``root``, create one. If ``accept_restored`` is True, accept the
+    A diskless node cannot distinguish its first start from a loss of etcd's data, so a missing
+    registry is only created if ``may_create`` is True. If ``accept_restored`` is True, accept the
     data even if etcd was restored from a backup.
+
+    Raises:
+        Invalid: There is no registry, and ``may_create`` is False.
     """
     key = current_key(root)
-    for _ in range(_ATTEMPTS):
-        found = (await client.range(rpc.range_request(key))).one
-        if found.create_revision:
-            current = decoded(found.value, Current, key)
-            if current.format != FORMAT:
-                raise unsupported_format(
-                    f"The registry under {root} in etcd", current.format, FORMAT
-                )
-            epoch = decode_epoch(current.epoch)
-            if accept_restored:
-                await accept_restore(client, keys_of(root, current.cluster, epoch))
-            return current.cluster, epoch
-        # A node without a disk cannot distinguish its first start from a loss of etcd's data.
-        log.warning(
-            "Creating a new, empty registry, because the etcd at %s has none under %s. If you "
-            "expected existing data, stop this node, and check --etcd and --etcd-prefix or restore "
-            "etcd from a backup.",
-            client.endpoint,
-            root,
-        )
-        cluster = secrets.token_hex(8)
-        nid = secrets.randbelow((1 << 32) - 1) + 1
-        epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: NO_MEMBER}, first=1)
-        try:
-            await client.txn([rpc.created_at(key, 0)], [rpc.put(key, _current(cluster, epoch))])
-        except TimedOut:
-            continue  # Read the key again to check whether the write succeeded.
-    raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
+    while not (found := (await client.range(rpc.range_request(key))).one).create_revision:
+        if not may_create:
+            raise Invalid(
+                f"The etcd at {client.endpoint} has no registry under {root}. If you expected "
+                "one, check --etcd and --etcd-prefix, or restore etcd from a backup. To create a "
+                "new, empty registry, run 'waypost cluster init' with the same etcd options.",
+                field="etcd-prefix",
+            )
+        if await create_registry(client, root):
+            log.warning(
+                "Created a new, empty registry, because the etcd at %s had none under %s. If you "
+                "expected existing data, stop this node, and check --etcd and --etcd-prefix or "
+                "restore etcd from a backup.",
+                client.endpoint,
+                root,
+            )
+    current = decoded(found.value, Current, key)
+    if current.format != FORMAT:
+        raise unsupported_format(f"The registry under {root} in etcd", current.format, FORMAT)
+    epoch = decode_epoch(current.epoch)
+    if accept_restored:
+        await accept_restore(client, keys_of(root, current.cluster, epoch))
+    return current.cluster, epoch
 
 
 async def open_epoch(
@@ -148,6 +168,7 @@ async def open_epoch(
         named = (await client.range(rpc.range_request(current))).one
         _check_root(root, cluster, current, named)
         if not is_member:
+            await _require_never_created(client, keys, current, named)
             await check(client, root)
         uploaded = await upload(client, keys.chunk, in_chunks(state()))
         init = Init(
@@ -171,7 +192,7 @@ async def open_epoch(
                 [
                     rpc.put(keys.init, msgspec.json.encode(init)),
                     rpc.put(keys.head, b"init"),
-                    rpc.put(current, _current(cluster, epoch)),
+                    rpc.put(current, _current(cluster, epoch, has_log=True)),
                 ],
             )
         except TimedOut:
@@ -237,6 +258,16 @@ def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> Non
         )
 
 
+async def _require_never_created(
+    client: EtcdClient, keys: Keys, key: bytes, named: rpc.KeyValue
+) -> None:
+    """Raise ``CorruptData`` if the log that a diskless node is about to create was deleted."""
+    is_new = named.create_revision and not decoded(named.value, Current, key).has_log
+    # Another node may have created the log since this node found it missing.
+    if not is_new and await read_registry_id(client, keys) is None:
+        raise loss_error(keys)
+
+
 def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
     """Raise an error if the stored log belongs to a different epoch."""
     if init.format != FORMAT:
@@ -261,5 +292,5 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
         )
 
 
-def _current(cluster: str, epoch: Epoch) -> bytes:
-    return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch)))
+def _current(cluster: str, epoch: Epoch, *, has_log: bool) -> bytes:
+    return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log))

@@ -42,8 +42,8 @@ def loss_error(keys: Keys) -> CorruptData:
     return CorruptData(
         f"The registry's log under {keys.prefix} was deleted from etcd, or etcd has lost its "
         "data. If the nodes have data directories, stop them and run 'waypost cluster recover'. "
-        "Otherwise, restore etcd from a backup, because the next node that starts would create "
-        "an empty registry."
+        "Otherwise, restore etcd from a backup. To start again with an empty registry, delete "
+        "the whole prefix and run 'waypost cluster init'."
     )
 
 

@@ -1,0 +1,57 @@
+"""The options with which ``waypost serve`` and ``waypost cluster init`` connect to etcd."""
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from waypost._server.interop.etcd.settings import EtcdSettings
+
+_FILE: Final = click.Path(exists=True, dir_okay=False)
+ETCD_OPTIONS: Final = (
+    click.option(
+        "--etcd",
+        metavar="URL[,URL]",
+        help="Store all data in this etcd cluster. Any number of diskless nodes can share it.",
+    ),
+    click.option(
+        "--etcd-prefix",
+        default="/waypost",
+        show_default=True,
+        help="The key prefix to use in etcd. Each registry needs its own prefix.",
+    ),
+    click.option("--etcd-ca", type=_FILE, help="The CA certificates used to verify etcd."),
+    click.option("--etcd-cert", type=_FILE, help="The client certificate for etcd authentication."),
+    click.option("--etcd-key", type=_FILE, help="The private key for --etcd-cert."),
+    click.option("--etcd-user", help="Username for etcd authentication."),
+    click.option(
+        "--etcd-password-file",
+        type=_FILE,
+        help="A file with the etcd password on its first line.",
+    ),
+)
+
+
+def etcd_settings(
+    *, etcd: str | None, etcd_prefix: str, is_member: bool, **access: str | None
+) -> EtcdSettings:
+    """Build the etcd settings from the ``--etcd`` options.
+
+    A cluster member may be given etcd credentials but no endpoints. The member uses those
+    credentials if the cluster later switches to the etcd engine.
+    """
+    password_file = access.pop("etcd_password_file")
+    if any((*access.values(), password_file)) and not (etcd or is_member):
+        raise click.UsageError(
+            "The etcd credential options require --etcd URL, or --data-dir for a cluster member "
+            "that may switch to etcd later."
+        )
+    if access["etcd_user"] and not password_file:
+        raise click.UsageError("--etcd-user requires --etcd-password-file.")
+    lines = Path(password_file).read_text("utf-8").splitlines() if password_file else []
+    return EtcdSettings(
+        endpoints=tuple(etcd.split(",")) if etcd else (),
+        prefix=etcd_prefix,
+        password=lines[0] if lines else "",
+        **{name.removeprefix("etcd_"): value or "" for name, value in access.items()},
+    )
