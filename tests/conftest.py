@@ -18,6 +18,7 @@ LONGEST = "interop/dns/test_outage.py"
 ON_SERVER_LOOP = (
     "system/api",
     "system/docs/test_protocol.py",
+    "system/etcd",
     "system/features",
     "system/processes/test_fanout.py",
     "system/security/test_hostile_tenant.py",

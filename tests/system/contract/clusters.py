@@ -14,121 +14,103 @@ from typing import Any, TypeVar
 
 import httpx2
 
+from tests.support import clusters
+from tests.support.etcd import EtcdServer, abandon_lease
 from tests.support.native_peer import Peer
-from tests.support.ports import free_ports
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.engines import Engine
-from tests.system.etcd.servers import EtcdServer
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.commands import Command, Deregister
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.wire import NodeStatus, Resolve
-from waypost._server.app import Server
-from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
-from waypost._server.engine.etcd.external_log import EtcdEpoch
-from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.runtime.event_loop import new_event_loop
 from waypost.errors import Unavailable, WaypostError
 
 _T = TypeVar("_T")
-PATIENCE_S = 40
 
 
-class Cluster:
-    """The nodes by name; those that are down are not in ``up``."""
+class Cluster(clusters.Cluster):
+    """Starts, breaks and repairs the nodes of any engine, so that the tests need no branches."""
 
     def __init__(self, engine: Engine, directory: Path, settings: Settings) -> None:
-        self.engine = engine
-        self._settings = settings
-        ports = free_ports(len(engine.nodes))
-        self.addresses = {
-            name: f"127.0.0.1:{port}" for name, port in zip(engine.nodes, ports, strict=True)
-        }
-        self.up: dict[str, Server] = {}
-        self.failures: list[BaseException] = []
-        self._directory = directory
-        self._etcd = EtcdServer(directory).start() if engine.asks == "etcd" else None
-        self._is_cut_off = False
-        import_module("waypost._server.api.rest.app")  # it takes a while: not on the nodes' loop
+        self.engine, self.names = engine, engine.nodes
+        self._etcd = EtcdServer(directory).start() if engine.name == "etcd" else None
+        options: dict[str, Any] = {"engine": engine.name, "settings": settings}
+        if self._etcd is not None:
+            options["etcd"] = EtcdSettings(endpoints=(self._etcd.endpoint,))
+        if self._etcd is not None or not engine.is_durable:
+            options["data_dir"] = ""
+        if self._etcd is not None or len(engine.nodes) == 1:
+            options["initial_cluster"] = {}
+        super().__init__(directory, engine.nodes, **options)
+        import_module("waypost._server.api.rest.app")  # The import would stall the nodes' loop.
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    # From the test's thread
+    # Called from the test's thread
 
     def run(self, scenario: Coroutine[Any, Any, _T]) -> _T:
-        """Run it on the loop of the nodes, to its end."""
-
-        async def in_time() -> _T:
-            async with asyncio.timeout(PATIENCE_S):
-                return await scenario
-
-        return asyncio.run_coroutine_threadsafe(in_time(), self._loop).result()
+        """Run a coroutine on the nodes' loop, and return its result."""
+        return asyncio.run_coroutine_threadsafe(scenario, self._loop).result()
 
     def close(self) -> None:
-        """Leave nothing behind."""
+        """Stop the nodes, the loop and etcd."""
         try:
             self.run(self.heal())
             self.run(self.stop())
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
-            if not self.up:  # or it would wait for the nodes that could not be stopped
+            if not self.up:  # Closing the loop would wait for the nodes that failed to stop.
                 self._loop.close()
             if self._etcd is not None:
                 self._etcd.stop()
 
-    # Where it is
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """Of all nodes."""
-        return self.engine.nodes
-
-    @property
-    def address(self) -> str:
-        """All addresses, as a client is given them."""
-        return ",".join(self.addresses.values())
+    # Access to the nodes
 
     def after(self, name: str) -> str:
-        """Another node, or the same where there is only one."""
+        """Return the next node, which is the same node if there is only one."""
         return self.names[(self.names.index(name) + 1) % len(self.names)]
 
-    def client(self, name: str = "", *, timeout: float = 15) -> Connector:
-        """A client that begins at a node, or at any."""
+    def client(self, name: str = "") -> Connector:
+        """Return a client that first connects to the named node, or to any node."""
         address = self.addresses[name] if name else self.address
-        return connect(address, timeout=timeout, cache_dir=None)
+        return connect(address, timeout=TIMEOUT_S, cache_dir=None)
 
     @contextlib.asynccontextmanager
     async def peer(self, name: str, client: str = "") -> AsyncIterator[Peer]:
-        """A raw connection to a node, greeted as soon as it takes clients."""
-        host, port = self.addresses[name].split(":")
-        peer = await Peer.connect((host, int(port)), 0)
+        """Open a raw connection to a node, and wait until the node accepts the handshake."""
+        peer = await Peer.connect(split_host_port(self.addresses[name]))
+
+        async def try_handshake() -> bool:
+            with contextlib.suppress(Unavailable):
+                return bool(await peer.hello(client))
+            return False
+
         try:
-            async with asyncio.timeout(20):
-                while not await _try_handshake(peer, client):
-                    await asyncio.sleep(0.01)  # it started just now, and waits for the others
+            await wait_until(try_handshake, f"node {name} accepts clients")
             yield peer
         finally:
             peer.abort()
 
     @contextlib.asynccontextmanager
     async def http(self, name: str) -> AsyncIterator[httpx2.AsyncClient]:
-        """A client of a node's HTTP API."""
-        node = self.up[name]
-        if not node.http_address:
-            await node.open_http(0)
-        base = f"http://{node.http_address}/api/v1"
-        async with httpx2.AsyncClient(base_url=base, timeout=10, verify=False) as client:
+        """Return a client of a node's REST API."""
+        server = self.up[name]
+        if not server.http_address:
+            await server.open_http(0)
+        base = f"http://{server.http_address}/api/v1"
+        async with httpx2.AsyncClient(base_url=base, timeout=TIMEOUT_S, verify=False) as client:
             yield client
 
     def status(self, name: str) -> NodeStatus:
-        """What a node says of itself."""
         return self.up[name].registry.status()
 
     async def state(self, name: str) -> dict[tuple[str, str], Any]:
-        """All that a node holds, once it has all that was acknowledged before."""
+        """Return all records of a node, after it has applied every acknowledged write."""
         node = self.up[name].node
         await node.barrier()
         return {
@@ -137,73 +119,48 @@ class Cluster:
             for key, record in (node.catalog.service(service) or {}).items()
         }
 
-    async def reads(self, name: str, service: str) -> dict[str, str]:
-        """The versions of a service's instances, read linearizably at a node."""
+    async def versions(self, name: str, service: str) -> dict[str, str]:
+        """Return the version of each instance of a service, from a linearizable read at a node."""
         request = Resolve(service, consistency="linearizable")
         result = await self.up[name].registry.unfiltered.resolve(request)
         return {each.instance.id: each.instance.version for each in result.records}
 
-    def caretaker(self) -> str:
-        """The node whose loss costs most: the one that leads, or any."""
+    def leader_or_any(self) -> str:
+        """Return the leader, whose loss disturbs a cluster most, or any node if there is none."""
         leader = next(iter(self.up.values())).node.leader
         return leader if leader in self.up else next(iter(self.up))
 
-    # What happens to it
+    # Faults
 
-    async def start(self, *names: str) -> None:
-        """Start these, or all; returns when every node that is up takes writes."""
-        await self.begin(*names)
-        await self.led()
-
-    async def begin(self, *names: str) -> None:
-        """Start the named nodes, or all. Wait until they listen, but not until they catch up."""
-        nodes = {name: self._node(name) for name in names or self.names}
-        await asyncio.gather(*(node.start() for node in nodes.values()))
-        self.up.update(nodes)
-
-    async def stop(self, *names: str) -> None:
-        """Stop these, or all, as a planned restart does."""
-        for name in names or list(self.up):
-            await self.up.pop(name).stop()
+    async def start(self, *names: str, **node_options: Any) -> None:
+        """Start the named nodes, or all nodes, and wait until the running nodes are ready."""
+        await self.launch(*names, **node_options)
+        await self.wait_ready()
 
     async def kill(self, *names: str) -> None:
-        """Stop these without a word: no client is told, no other node takes over."""
-        for name in names:
-            node = self.up.pop(name)
-            node.native.shut()
-            for connection in node.native.connections:
-                connection.abort()
-            await node.stop_listeners()
-            if self._etcd is not None:
-                engine = node.node.engine
-                assert isinstance(engine, MemberEngine)
-                assert isinstance(engine._external, EtcdEpoch)
-                _crash(node, engine._external)
-                await node.node.peers.close()
-            else:
-                await node.node.stop()
+        if self._etcd is not None:
+            for name in names:
+                abandon_lease(self.up[name].node)
+        await super().kill(*names)
 
     async def cut_off(self, name: str) -> None:
-        """Take the majority away from a node."""
-        self._is_cut_off = True
+        """Take the quorum away from a node."""
         if self._etcd is not None:
-            self._etcd.pause_process()
+            self._etcd.pause()
         else:
             await self.kill(*(each for each in self.names if each != name))
 
-    async def led(self) -> None:
-        """Wait until every node that is up takes writes."""
-        await until(self._is_led)
+    async def wait_ready(self) -> None:
+        """Wait until the running nodes accept writes and are connected to each other."""
+        await wait_until(self._is_ready, lambda: [self.status(name) for name in self.up])
 
     async def heal(self) -> None:
-        """Have every node up, and a majority there."""
-        if self._is_cut_off and self._etcd is not None:
-            self._etcd.go_on()
-        self._is_cut_off = False
-        down = [name for name in self.names if name not in self.up]
-        if down:
-            await self.start(*down)
-        await self.led()
+        """Restore the quorum, start the missing nodes, and wait until all have caught up."""
+        if self._etcd is not None:
+            self._etcd.resume()
+        if down := [name for name in self.names if name not in self.up]:
+            await self.launch(*down)
+        await self.wait_ready()
         for name in self.names:
             await self.up[name].node.barrier()
 
@@ -212,64 +169,25 @@ class Cluster:
         name = self.names[0]
         if commands := list[Command](starmap(Deregister, await self.state(name))):
             await self.up[name].registry.write(commands)
-        await until(lambda: not any(self.status(each).eviction_paused for each in self.names))
+        await wait_until(lambda: not any(self.status(each).eviction_paused for each in self.names))
 
-    def _is_led(self) -> bool:
-        nodes = [each.node for each in self.up.values()]
-        if not all(node.is_ready()[0] for node in nodes):
-            return False
+    def _is_ready(self) -> bool:
+        nodes = [server.node for server in self.up.values()]
+        for node in nodes:
+            # The builds are those of the connected nodes.
+            connected = node.cluster_version.builds().keys() & node.engine.status.members
+            if not node.is_ready()[0] or not connected >= self.up.keys():
+                return False
         leaders = {node.leader for node in nodes}
-        return not self.engine.elects or (len(leaders) == 1 and leaders <= set(self.up))
-
-    def _node(self, name: str) -> Server:
-        engine, address = self.engine, self.addresses[name]
-        config = NodeConfig(
-            name=name,
-            address=address,
-            data_dir=str(self._directory / name) if engine.keeps and not self._etcd else "",
-            initial_cluster=self.addresses if engine.asks == "nodes" else {},
-            engine=engine.name,
-            settings=self._settings,
-            etcd=EtcdSettings(endpoints=(self._etcd.endpoint,) if self._etcd else ()),
-        )
-        port = int(address.rpartition(":")[2])
-        return Server(
-            ServerConfig(node=config, native_port=port, http_port=None),
-            on_fatal=self.failures.append,
-        )
+        return not self.engine.has_leader or (len(leaders) == 1 and leaders <= self.up.keys())
 
 
-def _crash(node: Server, part: EtcdEpoch) -> None:
-    """What a node is to etcd whose process is gone."""
-    node.node.ticker.stop()
-    part.node_leases.vanish()
-    tasks = [*part.log.tasks, part._task]
-    for task in tasks:
-        assert task is not None
-        task.cancel()
-    part.client.close()
+def ignoring_errors(attempt: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+    """Wrap a condition so that it is false while a node is down or rejects the request."""
 
-
-async def _try_handshake(peer: Peer, client: str) -> bool:
-    try:
-        await peer.hello(client)
-    except Unavailable:
+    async def condition() -> object:
+        with contextlib.suppress(WaypostError, OSError, EOFError):
+            return await attempt()
         return False
-    return True
 
-
-async def until(condition: Callable[[], bool], seconds: float = 20) -> None:
-    """Wait for what nobody tells of."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-async def eventually(attempt: Callable[[], Awaitable[bool]], seconds: float = 20) -> None:
-    """The same, for what has to be asked for, and may be refused meanwhile."""
-    async with asyncio.timeout(seconds):
-        while True:
-            with contextlib.suppress(WaypostError, OSError, EOFError):
-                if await attempt():
-                    return
-            await asyncio.sleep(0.01)
+    return condition

@@ -8,51 +8,35 @@ from collections.abc import Iterable
 
 import msgspec
 import pytest
-from _pytest.mark import ParameterSet
 
 
 class Engine(msgspec.Struct, frozen=True, kw_only=True):
-    """One way to keep the log."""
+    """A way to store the log."""
 
     name: str
-    """Of the engine, as ``status`` tells it."""
+    """The name that the status reports."""
     nodes: tuple[str, ...] = ("a", "b", "c")
-    elects: bool = True
-    """One node leads, and the others know its name."""
-    keeps: bool = True
-    """What was acknowledged outlives a restart of all nodes."""
-    outlives: int = 0
-    """So many nodes may be lost, and the others go on."""
-    asks: str = ""
-    """Whose majority confirms a write: ``nodes``, ``etcd``, or nobody's."""
+    has_leader: bool = True
+    is_durable: bool = True
+    """Whether acknowledged writes survive a restart of all nodes."""
 
     def __str__(self) -> str:
-        return self.name if self.keeps else "memory"
+        return self.name if self.is_durable else "memory"
 
 
 ENGINES = (
-    Engine(name="local", nodes=("a",), keeps=False),
+    Engine(name="local", nodes=("a",), is_durable=False),
     Engine(name="local", nodes=("a",)),
-    Engine(name="raft", outlives=1, asks="nodes"),
-    Engine(name="paxos", outlives=1, asks="nodes"),
-    Engine(name="etcd", nodes=("a", "b"), elects=False, outlives=1, asks="etcd"),
+    Engine(name="raft"),
+    Engine(name="paxos"),
+    Engine(name="etcd", has_leader=False),
 )
-KEEPING = [engine for engine in ENGINES if engine.keeps]
-OF_SEVERAL = [engine for engine in ENGINES if len(engine.nodes) > 1]
-OUTLIVING = [engine for engine in ENGINES if engine.outlives]
-ELECTING = [engine for engine in OUTLIVING if engine.elects]
-ASKING = [engine for engine in ENGINES if engine.asks]
-
-
-def params(engines: Iterable[Engine]) -> list[ParameterSet]:
-    """These as parameters; what needs an etcd beside runs in the lane that has one."""
-    etcd = [pytest.mark.processes]
-    return [
-        pytest.param(engine, id=str(engine), marks=etcd if engine.asks == "etcd" else ())
-        for engine in engines
-    ]
+DURABLE = [engine for engine in ENGINES if engine.is_durable]
+REPLICATED = [engine for engine in ENGINES if len(engine.nodes) > 1]
+"""The engines that have several nodes, survive the loss of one, and need a quorum to write."""
+WITH_LEADER = [engine for engine in REPLICATED if engine.has_leader]
 
 
 def on(engines: Iterable[Engine]) -> pytest.MarkDecorator:
-    """Run a test on these only."""
-    return pytest.mark.parametrize("engine", params(engines), indirect=True, scope="session")
+    """Run a test only on these engines."""
+    return pytest.mark.parametrize("engine", engines, ids=str, indirect=True, scope="session")

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
-from tests.system.contract.engines import ASKING, ELECTING, OF_SEVERAL, on
+from tests.system.contract.engines import REPLICATED, WITH_LEADER, on
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
 from waypost._protocol.wire import Resolve
@@ -13,7 +14,7 @@ from waypost.errors import TooStale, Unavailable
 from waypost.model import Instance
 
 
-async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewhere(
+async def test_default_read_is_no_older_than_the_clients_revision(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.client() as writer:
@@ -29,26 +30,24 @@ async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewher
                 assert result.records[0].instance.version == str(turn)
 
 
-async def test_a_node_that_is_behind_what_a_client_has_seen_says_so(
-    cluster: Cluster, service: str
-) -> None:
+async def test_read_of_an_unreached_revision_is_too_stale(cluster: Cluster, service: str) -> None:
     async with cluster.peer(cluster.names[-1]) as peer:
         ahead = wire.Resolve(service, min_revision=2**40)
         fault = await peer.fault(peer.request(wire.RESOLVE, ahead))
         assert fault.code == "too-stale"
 
 
-async def test_a_linearizable_answer_has_every_write_that_was_acknowledged_anywhere(
+async def test_linearizable_read_sees_every_acknowledged_write(
     cluster: Cluster, service: str
 ) -> None:
-    async with cluster.peer(cluster.names[0]) as here:
+    async with cluster.peer(cluster.names[0]) as peer:
         for turn in range(10):
-            await here.register(service, "o1", version=str(turn))
+            await peer.register(service, "o1", version=str(turn))
             for name in cluster.names:
-                assert (await cluster.reads(name, service))["o1"] == str(turn)
+                assert (await cluster.versions(name, service))["o1"] == str(turn)
 
 
-async def test_linearizable_answers_never_go_back_while_writes_go_on(
+async def test_linearizable_reads_keep_up_with_concurrent_writes(
     cluster: Cluster, service: str
 ) -> None:
     acknowledged = -1
@@ -65,7 +64,7 @@ async def test_linearizable_answers_never_go_back_while_writes_go_on(
     async def read(name: str) -> None:
         while not is_over:
             at_least = acknowledged
-            found = int((await cluster.reads(name, service)).get("o1", "-1"))
+            found = int((await cluster.versions(name, service)).get("o1", "-1"))
             assert at_least <= found
             latest.append(found)
 
@@ -74,9 +73,7 @@ async def test_linearizable_answers_never_go_back_while_writes_go_on(
     assert len(latest) > len(cluster.names)
 
 
-async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_asked_for(
-    cluster: Cluster, service: str
-) -> None:
+async def test_result_reports_an_age_within_max_stale(cluster: Cluster, service: str) -> None:
     async with cluster.client() as client:
         await client.register(service, port=80)
         for name in cluster.names:
@@ -88,52 +85,47 @@ async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_ask
         assert 0 <= local_result.age <= 5
 
 
-@on(ELECTING)
-async def test_only_the_node_that_leads_answers_as_the_leader(
-    cluster: Cluster, service: str
-) -> None:
-    leader = cluster.caretaker()
+@on(WITH_LEADER)
+async def test_only_the_leader_reports_leader_as_the_source(cluster: Cluster, service: str) -> None:
+    leader = cluster.leader_or_any()
     for name in cluster.names:
         result = await cluster.up[name].registry.unfiltered.resolve(Resolve(service))
         assert result.source == ("leader" if name == leader else "follower")
 
 
-@on(OF_SEVERAL)
-async def test_a_node_that_was_away_answers_linearizably_with_what_it_missed(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_restarted_node_reads_missed_writes_linearizably(
+    faulty: Cluster, service: str
 ) -> None:
-    away = rough.names[-1]
-    await rough.kill(away)
-    async with rough.peer(rough.names[0]) as peer:
+    away = faulty.names[-1]
+    await faulty.kill(away)
+    async with faulty.peer(faulty.names[0]) as peer:
         await peer.register(service, "o1", version="missed")
-    await rough.begin(away)
-    assert await rough.reads(away, service) == {"o1": "missed"}
+    await faulty.launch(away)
+    assert await faulty.versions(away, service) == {"o1": "missed"}
 
 
-@on(ASKING)
-async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_nothing_more(
-    rough: Cluster, service: str
-) -> None:
-    name = rough.caretaker()
-    async with rough.client() as client:
+@on(REPLICATED)
+async def test_cut_off_node_serves_only_default_reads(faulty: Cluster, service: str) -> None:
+    name = faulty.leader_or_any()
+    async with faulty.client() as client:
         await client.register(service, port=80, id="o1", ttl=0)
         (known,) = (await client.resolve(service, consistency="linearizable")).records
-        await rough.state(name)
-        await rough.cut_off(name)
-        registry = rough.up[name].registry
+        await faulty.state(name)
+        await faulty.cut_off(name)
+        registry = faulty.up[name].registry
 
         async def bounded() -> None:
+            await wait_until(lambda: faulty.up[name].node.age_ms > 100)
             with pytest.raises(TooStale):
-                while True:  # until what it knows is that old
-                    await registry.unfiltered.resolve(Resolve(service, max_stale_ms=100))
-                    await asyncio.sleep(0.01)
+                await registry.unfiltered.resolve(Resolve(service, max_stale_ms=100))
 
         async def linearizable() -> None:
             with pytest.raises(Unavailable):
                 await registry.unfiltered.resolve(Resolve(service, consistency="linearizable"))
 
         async def write() -> str:
-            async with rough.peer(name) as peer:
+            async with faulty.peer(name) as peer:
                 peer.is_polite = True
                 frame_id = peer.request(
                     wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))]
@@ -142,10 +134,10 @@ async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_noth
 
         default = await registry.unfiltered.resolve(Resolve(service))
         assert default.records == [known]
-        fate, *_ = await asyncio.gather(write(), linearizable(), bounded())
-        assert fate in ("unavailable", "timed-out")
+        code, *_ = await asyncio.gather(write(), linearizable(), bounded())
+        assert code in ("unavailable", "timed-out")
         assert (await registry.unfiltered.resolve(Resolve(service))).records[0] == known
 
-        await rough.heal()
-        ids = set(await rough.reads(rough.names[-1], service))
-        assert ids == {"o1"} or (fate == "timed-out" and ids == {"o1", "o2"})
+        await faulty.heal()
+        ids = set(await faulty.versions(faulty.names[-1], service))
+        assert ids == {"o1"} or (code == "timed-out" and ids == {"o1", "o2"})

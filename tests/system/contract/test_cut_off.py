@@ -9,8 +9,9 @@ from typing import Any
 import httpx2
 import pytest
 
-from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.engines import ASKING, on
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster
+from tests.system.contract.engines import REPLICATED, on
 from waypost._cli.main import commands
 from waypost._protocol import wire
 from waypost._protocol.wire import ClusterRequest
@@ -25,11 +26,11 @@ async def http_client(cluster: Cluster, name: str) -> AsyncIterator[httpx2.Async
     """Return a client for all of a node's HTTP-based APIs."""
     async with cluster.http(name) as api:
         api.base_url = httpx2.URL(f"http://{cluster.up[name].http_address}")
-        api.timeout = httpx2.Timeout(None)  # a machine may be busy
+        api.timeout = httpx2.Timeout(None)  # Blocking queries wait for up to a minute.
         yield api
 
 
-async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[str, str]:
+async def register_on_every_api(http: httpx2.AsyncClient, service: str) -> dict[str, str]:
     """Create a lease through each API, and return the renewal request for each API."""
     done = await http.put(
         f"/api/v1/services/{service}/instances/i1",
@@ -68,7 +69,7 @@ async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[
 
 
 async def incarnations(cluster: Cluster, name: str, service: str) -> dict[str, tuple[int, str]]:
-    """The services of a test, as a node has them: the life that each instance is in, and how."""
+    """Return the incarnation and health of the instance of each of the test's services."""
     return {
         key[0]: (record.instance.incarnation, record.health)
         for key, record in (await cluster.state(name)).items()
@@ -76,58 +77,58 @@ async def incarnations(cluster: Cluster, name: str, service: str) -> dict[str, t
     }
 
 
-async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[str, int]:
+async def renew_all(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[str, int]:
     """Send each renewal request, and return the status code for each API."""
 
-    async def one(api: str) -> tuple[str, int]:
+    async def renew(api: str) -> tuple[str, int]:
         method, path = renewals[api].split()
         return api, (await http.request(method, path)).status_code
 
-    return dict(await asyncio.gather(*map(one, renewals)))
+    return dict(await asyncio.gather(*map(renew, renewals)))
 
 
-@on(ASKING)
-async def test_node_without_quorum_rejects_renewals_on_every_api_and_expires_nothing(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_cut_off_node_rejects_renewals_and_expires_nothing(
+    faulty: Cluster, service: str
 ) -> None:
-    name = rough.names[0]
-    here = rough.up[name]
+    name = faulty.names[0]
+    node = faulty.up[name].node
     async with (
-        http_client(rough, name) as http,
-        rough.peer(name) as peer,
-        rough.client(name) as client,
+        http_client(faulty, name) as http,
+        faulty.peer(name) as peer,
+        faulty.client(name) as client,
     ):
         await client.register(f"{service}-native", port=80, id="n1", ttl=LEASE_S, grace=0)
-        renewals = await registered_everywhere(http, service)
-        before = await incarnations(rough, name, service)
-        assert set((await renewed(http, renewals)).values()) == {200}
-        await rough.cut_off(name)
+        renewals = await register_on_every_api(http, service)
+        before = await incarnations(faulty, name, service)
+        assert set((await renew_all(http, renewals)).values()) == {200}
+        await faulty.cut_off(name)
 
-        await until(lambda: here.node.is_cut_off)
-        assert set((await renewed(http, renewals)).values()) == {503}
+        await wait_until(lambda: node.is_cut_off)
+        assert set((await renew_all(http, renewals)).values()) == {503}
         while (await peer.frame())[0] != wire.GOING:
             pass
-        await until(lambda: here.node.age_ms > 1_500 * LEASE_S)
-        assert set((await renewed(http, renewals)).values()) == {503}
+        await wait_until(lambda: node.age_ms > 1_500 * LEASE_S)
+        assert set((await renew_all(http, renewals)).values()) == {503}
 
-        healing = asyncio.ensure_future(rough.heal())
+        healing = asyncio.ensure_future(faulty.heal())
         received: set[int] = set()
         while not healing.done() or 200 not in received:
-            received |= set((await renewed(http, renewals)).values())
+            received |= set((await renew_all(http, renewals)).values())
         await healing
         assert received <= {200, 503}
-        assert await incarnations(rough, name, service) == before
+        assert await incarnations(faulty, name, service) == before
 
 
-@on(ASKING)
-async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, service: str) -> None:
-    name = rough.caretaker()
-    node = rough.up[name].node
+@on(REPLICATED)
+async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, service: str) -> None:
+    name = faulty.leader_or_any()
+    node = faulty.up[name].node
     assert node.unready_reason == ""
-    await rough.cut_off(name)
-    await until(lambda: node.is_cut_off)
+    await faulty.cut_off(name)
+    await wait_until(lambda: node.is_cut_off)
 
-    async with http_client(rough, name) as http:
+    async with http_client(faulty, name) as http:
         status = (await http.get("/api/v1/status")).json()
         ready = await http.get("/readyz")
         metrics = (await http.get("/metrics")).text.splitlines()
@@ -148,21 +149,19 @@ async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, servi
     assert int(read["x-consul-lastcontact"]) > 2_000
     assert read["x-consul-effective-consistency"] == "stale"
     assert read["x-consul-knownleader"] == "false"
-    state = await rough.up[name].registry.cluster(ClusterRequest("status"))
+    state = await faulty.up[name].registry.cluster(ClusterRequest("status"))
     assert state.unready_reason.startswith(message)
     with pytest.raises(CutOff, match="try another node"):
         await node.freshness.require_majority()
 
 
-@on(ASKING)
-async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
-    rough: Cluster, service: str
-) -> None:
-    name = rough.caretaker()
-    async with http_client(rough, name) as http:
+@on(REPLICATED)
+async def test_cut_off_node_fails_queries_for_a_later_index(faulty: Cluster, service: str) -> None:
+    name = faulty.leader_or_any()
+    async with http_client(faulty, name) as http:
         assert (await http.put(f"/v1/kv/{service}", content=b"old")).json() is True
-        await rough.cut_off(name)
-        ahead = rough.up[name].node.revision + AHEAD
+        await faulty.cut_off(name)
+        ahead = faulty.up[name].node.revision + AHEAD
         reads = [f"/v1/kv/{service}?index={ahead}&wait={wait}" for wait in ("200ms", "1s", "60s")]
         reads += [f"/v1/{path}index={ahead}&wait=1s" for path in (
             "catalog/services?", f"catalog/service/{service}?", "catalog/nodes?", "session/list?",
@@ -177,7 +176,7 @@ async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
     assert stream.status_code == 503
 
 
-async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_now(
+async def test_index_from_an_earlier_registry_gets_current_index(
     cluster: Cluster, service: str
 ) -> None:
     name = cluster.names[0]
@@ -190,24 +189,26 @@ async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_n
     assert 0 < int(response.headers["x-consul-index"]) < ahead
 
 
-@on(ASKING)
-def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
-    rough: Cluster, capsys: pytest.CaptureFixture[str]
+@on(REPLICATED)
+def test_status_commands_exit_with_5_without_quorum(
+    faulty: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    name = rough.names[0]
-    node = rough.up[name].node
+    name = faulty.names[0]
+    node = faulty.up[name].node
     command_lines = [["status"], ["cluster", "status"]]
 
     def run(request: list[str]) -> tuple[int, str]:
-        arguments = [*request, "--server", rough.addresses[name]]
+        arguments = [*request, "--server", faulty.addresses[name]]
         code = commands.main(arguments, "waypost", standalone_mode=False)
         return code, json.loads(capsys.readouterr().out)["unready_reason"]
 
     # The members' health reports can still describe a fault of the previous test.
-    rough.run(until(lambda: all(each.severity != "error" for each in node.problems.current())))
+    faulty.run(
+        wait_until(lambda: all(each.severity != "error" for each in node.problems.current()))
+    )
     assert [run(request) for request in command_lines] == [(0, "")] * len(command_lines)
-    rough.run(rough.cut_off(name))
-    rough.run(until(lambda: node.is_cut_off))
+    faulty.run(faulty.cut_off(name))
+    faulty.run(wait_until(lambda: node.is_cut_off))
     for request in command_lines:
         code, unready_reason = run(request)
         assert code == 5

@@ -4,8 +4,11 @@ import asyncio
 import contextlib
 import time
 
-from tests.system.contract.clusters import Cluster, eventually, until
-from tests.system.contract.engines import ASKING, KEEPING, OF_SEVERAL, OUTLIVING, on
+import pytest
+
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster, ignoring_errors
+from tests.system.contract.engines import DURABLE, REPLICATED, on
 from waypost._protocol.commands import (
     CheckKey,
     DropKey,
@@ -22,6 +25,8 @@ from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 
 TTL_MS = 1_000
+RENEW_EVERY_S = TTL_MS / 4_000
+"""The pace of renewals. A lock session lasts twice its TTL."""
 
 
 def keys(cluster: Cluster, name: str) -> KeyOperations:
@@ -33,16 +38,16 @@ async def find(cluster: Cluster, name: str, key: str) -> Pair | None:
     return cluster.up[name].node.catalog.keys.find(key)
 
 
-async def opened(cluster: Cluster, name: str, ttl_ms: int = 0) -> str:
+async def open_session(cluster: Cluster, name: str, ttl_ms: int = 0) -> str:
     _, holder = await keys(cluster, name).open(OpenLockSession("", "", "n", ttl_ms, "release", 0))
     return holder
 
 
-async def acquired(cluster: Cluster, name: str, key: str, holder: str) -> bool:
+async def acquire(cluster: Cluster, name: str, key: str, holder: str) -> bool:
     return (await keys(cluster, name).put(PutKey(key, b"", acquire=holder)))[1]
 
 
-async def test_a_key_that_was_set_at_a_node_is_there_at_every_node(
+async def test_key_written_at_one_node_is_visible_at_every_node(
     cluster: Cluster, service: str
 ) -> None:
     first, last = cluster.names[0], cluster.names[-1]
@@ -60,12 +65,16 @@ async def test_a_key_that_was_set_at_a_node_is_there_at_every_node(
     assert await find(cluster, last, f"{service}/a") is None
 
 
-async def test_of_all_who_want_a_key_at_once_one_gets_it(cluster: Cluster, service: str) -> None:
+async def test_exactly_one_concurrent_session_acquires_a_lock(
+    cluster: Cluster, service: str
+) -> None:
     for _ in range(10):
-        holders = [(name, await opened(cluster, name)) for name in cluster.names for _ in range(3)]
+        holders = [
+            (name, await open_session(cluster, name)) for name in cluster.names for _ in range(3)
+        ]
 
         got = await asyncio.gather(
-            *(acquired(cluster, name, service, holder) for name, holder in holders)
+            *(acquire(cluster, name, service, holder) for name, holder in holders)
         )
 
         assert sum(got) == 1
@@ -77,7 +86,7 @@ async def test_of_all_who_want_a_key_at_once_one_gets_it(cluster: Cluster, servi
             await keys(cluster, name).close(holder)
 
 
-async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, service: str) -> None:
+async def test_transaction_is_atomic(cluster: Cluster, service: str) -> None:
     operations = keys(cluster, cluster.names[-1])
     a, b = f"{service}/a", f"{service}/b"
 
@@ -92,16 +101,16 @@ async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, servi
         assert (found.value, found.revision) == (b"1", revision)
 
 
-async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_of_them(
+async def test_transaction_is_atomic_across_nodes_services_and_keys(
     cluster: Cluster, service: str
 ) -> None:
     operations, ids = keys(cluster, cluster.names[-1]), ("i",)
     node, key = f"node-of-{service}", f"{service}/key"
-    given = OnService("set", node, ids, Instance(service, "i", "127.1.0.1", 80, node=node))
+    operation = OnService("set", node, ids, Instance(service, "i", "127.1.0.1", 80, node=node))
 
-    _, failed = await operations.transact([PutKey(key, b""), given])
+    _, failed = await operations.transact([PutKey(key, b""), operation])
     revision, done = await operations.transact(
-        [OnNode("set", NodeEntry(node)), given, PutKey(key, b"")]
+        [OnNode("set", NodeEntry(node)), operation, PutKey(key, b"")]
     )
 
     assert [(number, miss.kind) for number, miss in failed.missed] == [(1, "no-node")]
@@ -114,14 +123,12 @@ async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_o
         assert catalog.nodes.on(node) == [(service, "i")]
 
 
-async def test_a_holder_lives_as_long_as_it_is_renewed_at_whichever_node(
-    cluster: Cluster, service: str
-) -> None:
-    holder = await opened(cluster, cluster.names[0], TTL_MS // 2)
-    assert await acquired(cluster, cluster.names[-1], service, holder)
+async def test_lock_session_lives_while_renewed_at_any_node(cluster: Cluster, service: str) -> None:
+    holder = await open_session(cluster, cluster.names[0], TTL_MS // 2)
+    assert await acquire(cluster, cluster.names[-1], service, holder)
 
     for turn in range(8):
-        await asyncio.sleep(TTL_MS / 4_000)
+        await asyncio.sleep(RENEW_EVERY_S)
         name = cluster.names[turn % len(cluster.names)]
         renewed = time.monotonic()
         await keys(cluster, name).renew(holder)
@@ -130,21 +137,20 @@ async def test_a_holder_lives_as_long_as_it_is_renewed_at_whichever_node(
     assert found.holder == holder
 
     node = cluster.up[cluster.names[0]].node
-    await until(lambda: node.catalog.lock_sessions.find(holder) is None)
-    assert time.monotonic() - renewed >= TTL_MS / 1_000 - 0.05, "twice its TTL"
+    await wait_until(lambda: node.catalog.lock_sessions.find(holder) is None)
+    assert time.monotonic() - renewed >= TTL_MS / 1_000 - 0.05, "a lock session lasts twice its TTL"
     found = await find(cluster, cluster.names[-1], service)
     assert found is not None
     assert found.holder == ""
     for name in cluster.names:
-        with contextlib.suppress(UnknownLockSession):
+        with pytest.raises(UnknownLockSession):
             await keys(cluster, name).renew(holder)
-            raise AssertionError("it is gone")
 
 
-async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_holder(
+async def test_renewal_at_any_node_reaches_the_sessions_owner(
     cluster: Cluster, service: str
 ) -> None:
-    holder = await opened(cluster, cluster.names[0], 60_000)
+    holder = await open_session(cluster, cluster.names[0], 60_000)
     session = f"holder:{holder}"
 
     for name in 2 * cluster.names:
@@ -160,8 +166,8 @@ async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_
     await keys(cluster, cluster.names[0]).close(holder)
 
 
-async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
-    holder = await opened(cluster, cluster.names[0], 60_000)
+async def test_renewal_at_any_node_writes_nothing(cluster: Cluster, service: str) -> None:
+    holder = await open_session(cluster, cluster.names[0], 60_000)
     node = cluster.up[cluster.names[0]].node
     attachment = node.catalog.sessions.find(f"holder:{holder}")
 
@@ -174,15 +180,15 @@ async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
     await keys(cluster, cluster.names[0]).close(holder)
 
 
-@on(ASKING)
-async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_cut_off_node_neither_renews_nor_expires_a_lock_session(
+    faulty: Cluster, service: str
 ) -> None:
-    name = rough.names[0]
-    holder = await opened(rough, name, 2 * TTL_MS)
-    assert await acquired(rough, name, service, holder)
-    await rough.cut_off(name)
-    operations, ended = keys(rough, name), time.monotonic() + 5 * TTL_MS / 1_000
+    name = faulty.names[0]
+    holder = await open_session(faulty, name, 2 * TTL_MS)
+    assert await acquire(faulty, name, service, holder)
+    await faulty.cut_off(name)
+    operations, ended = keys(faulty, name), time.monotonic() + 5 * TTL_MS / 1_000
 
     async def is_refused() -> bool:
         try:
@@ -191,95 +197,90 @@ async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
             return True
         return False
 
-    await eventually(is_refused)
+    await wait_until(ignoring_errors(is_refused))
     while time.monotonic() < ended:
         assert await is_refused()
-        await asyncio.sleep(0.2)
-    assert rough.up[name].node.catalog.lock_sessions.find(holder) is not None
+        await asyncio.sleep(RENEW_EVERY_S)
+    assert faulty.up[name].node.catalog.lock_sessions.find(holder) is not None
 
-    await rough.heal()
+    await faulty.heal()
 
     async def is_renewed() -> bool:
-        await keys(rough, name).renew(holder)
+        await keys(faulty, name).renew(holder)
         return True
 
-    await eventually(is_renewed)
-    await keys(rough, name).close(holder)
+    await wait_until(ignoring_errors(is_renewed))
+    await keys(faulty, name).close(holder)
 
 
-@on(OUTLIVING)
-async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_lease(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_lock_session_of_a_lost_node_expires_unless_renewed(
+    faulty: Cluster, service: str
 ) -> None:
-    lost = rough.caretaker()
-    other = rough.after(lost)
-    retained, left = [await opened(rough, lost, TTL_MS) for _ in range(2)]
+    lost = faulty.leader_or_any()
+    other = faulty.after(lost)
+    retained, left = [await open_session(faulty, lost, TTL_MS) for _ in range(2)]
     for key, holder in ((f"{service}/kept", retained), (f"{service}/left", left)):
-        assert await acquired(rough, lost, key, holder)
+        assert await acquire(faulty, lost, key, holder)
     last_contact = time.monotonic()
-    await rough.kill(lost)
+    await faulty.kill(lost)
 
-    async def renew() -> bool:
-        await keys(rough, other).renew(retained)
-        return True
+    async def renew_until_other_expires() -> bool:
+        await keys(faulty, other).renew(retained)
+        return faulty.up[other].node.catalog.lock_sessions.find(left) is None
 
-    holders = rough.up[other].node.catalog.lock_sessions
-    while holders.find(left) is not None:
-        await eventually(renew)
-        await asyncio.sleep(0.1)
-        holders = rough.up[other].node.catalog.lock_sessions
-        assert time.monotonic() - last_contact < 20
+    await wait_until(ignoring_errors(renew_until_other_expires))
 
     assert time.monotonic() - last_contact >= 2 * TTL_MS / 1_000 - 0.05
-    found = await find(rough, other, f"{service}/left")
+    found = await find(faulty, other, f"{service}/left")
     assert found is not None
     assert found.holder == ""
-    found = await find(rough, other, f"{service}/kept")
+    found = await find(faulty, other, f"{service}/kept")
     assert found is not None
     assert found.holder == retained
-    await keys(rough, other).close(retained)
+    await keys(faulty, other).close(retained)
 
 
-@on(KEEPING)
+@on(DURABLE)
 async def test_keys_survive_a_crash_and_lock_sessions_get_a_full_lease(
-    rough: Cluster, service: str
+    faulty: Cluster, service: str
 ) -> None:
-    name = rough.names[0]
-    holder = await opened(rough, name, TTL_MS)
-    assert await acquired(rough, name, f"{service}/lock", holder)
-    await keys(rough, name).put(PutKey(f"{service}/gone", b""))
-    await keys(rough, name).drop(DropKey(f"{service}/gone"))
-    await asyncio.sleep(TTL_MS / 1_000)
-    catalog = rough.up[name].node.catalog
+    name = faulty.names[0]
+    holder = await open_session(faulty, name, TTL_MS)
+    assert await acquire(faulty, name, f"{service}/lock", holder)
+    await keys(faulty, name).put(PutKey(f"{service}/gone", b""))
+    await keys(faulty, name).drop(DropKey(f"{service}/gone"))
+    await asyncio.sleep(TTL_MS / 1_000)  # Use up half of the lease.
+    catalog = faulty.up[name].node.catalog
     before = list(catalog.keys.under(service))
     indexes = [catalog.keys.revision_under(prefix) for prefix in (service, f"{service}/g", "none")]
 
-    await rough.kill(*rough.names)
+    await faulty.kill(*faulty.names)
     began = time.monotonic()
-    await rough.start()
+    await faulty.start()
 
-    for each in rough.names:
-        await rough.up[each].node.barrier()
-        after = rough.up[each].node.catalog.keys
+    for each in faulty.names:
+        await faulty.up[each].node.barrier()
+        after = faulty.up[each].node.catalog.keys
         if time.monotonic() - began < 2 * TTL_MS / 1_000:
             assert list(after.under(service)) == before
         for prefix, index in zip((service, f"{service}/g", "none"), indexes, strict=True):
             assert after.revision_under(prefix) >= index
-    node = rough.up[name].node
-    await until(lambda: node.catalog.lock_sessions.find(holder) is None)
+    node = faulty.up[name].node
+    await wait_until(lambda: node.catalog.lock_sessions.find(holder) is None)
     assert time.monotonic() - began >= 2 * TTL_MS / 1_000 - 0.05
 
 
-@on(OF_SEVERAL)
-async def test_the_index_of_a_list_never_goes_back_while_nodes_are_lost_and_come_back(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_prefix_index_never_decreases_while_nodes_restart(
+    faulty: Cluster, service: str
 ) -> None:
     seen: dict[str, int] = {}
     prefixes = (service, f"{service}/a", f"{service}/b/", "nothing/there")
 
-    def look() -> None:
-        """What a client sees that goes from node to node with the index that it has."""
-        for each in rough.up.values():
+    def check_indexes() -> None:
+        """Check the indexes as a client would that moves between the nodes."""
+        for each in faulty.up.values():
             catalog = each.node.catalog
             for prefix in prefixes:
                 index = catalog.keys.revision_under(prefix)
@@ -288,26 +289,26 @@ async def test_the_index_of_a_list_never_goes_back_while_nodes_are_lost_and_come
                     seen[prefix] = index
 
     async def change(number: int) -> bool:
-        name = next(iter(rough.up))
+        name = next(iter(faulty.up))
         key = f"{service}/{'ab'[number % 2]}/{number % 3}"
         if number % 5 == 4:
-            await keys(rough, name).drop(DropKey(key))
+            await keys(faulty, name).drop(DropKey(key))
         elif number % 11 == 10:
-            await keys(rough, name).drop(DropKey(f"{service}/b", is_prefix=True))
+            await keys(faulty, name).drop(DropKey(f"{service}/b", is_prefix=True))
         else:
-            await keys(rough, name).put(PutKey(key, b"%d" % number))
-        look()
+            await keys(faulty, name).put(PutKey(key, b"%d" % number))
+        check_indexes()
         return True
 
     for turn in range(2):
         for number in range(30):
             await change(turn * 60 + number)
-        lost = rough.caretaker()
-        await rough.kill(lost)
+        lost = faulty.leader_or_any()
+        await faulty.kill(lost)
         for number in range(30, 60):
             with contextlib.suppress(WaypostError):
                 await change(turn * 60 + number)
-        await rough.start(lost)
-        await rough.heal()
-        look()
+        await faulty.start(lost)
+        await faulty.heal()
+        check_indexes()
     assert all(seen.values())

@@ -5,8 +5,9 @@ import contextlib
 
 import pytest
 
-from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.telling import Follower, following, watched
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster
+from tests.system.contract.watches import WatchRecorder, client_watch, raw_watch
 from waypost._client.check import Check
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
@@ -14,9 +15,7 @@ from waypost.errors import Invalid, NoInstance, Superseded, UnknownInstance
 from waypost.model import Instance
 
 
-async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
-    cluster: Cluster, service: str
-) -> None:
+async def test_resolve_returns_every_registered_field(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
         registered = await provider.register(
             service,
@@ -44,9 +43,7 @@ async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
         assert (found.health, found.suspect) == ("warning", False)
 
 
-async def test_an_update_changes_what_it_names_and_nothing_else(
-    cluster: Cluster, service: str
-) -> None:
+async def test_update_changes_only_the_given_fields(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
         registered = await provider.register(service, port=80, zone="z1", weight=1)
         before = registered.instance
@@ -59,9 +56,7 @@ async def test_an_update_changes_what_it_names_and_nothing_else(
         assert found.instance.incarnation == before.incarnation
 
 
-async def test_checks_live_and_die_with_the_registration_that_brings_them(
-    cluster: Cluster, service: str
-) -> None:
+async def test_checks_belong_to_their_registration(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
 
         async def health() -> list[tuple[str, str]]:
@@ -69,11 +64,11 @@ async def test_checks_live_and_die_with_the_registration_that_brings_them(
             return [(record.health, record.why) for record in result.records]
 
         dead = Check(tcp="127.0.0.1:1")
-        mine = await provider.register(service, port=80, id="o1", checks=[dead])
+        registration = await provider.register(service, port=80, id="o1", checks=[dead])
         assert await health() == [("critical", "check 'tcp' is critical")]
-        await mine.update(weight=7)
+        await registration.update(weight=7)
         assert await health() == [("critical", "check 'tcp' is critical")]
-        await mine.deregister()
+        await registration.deregister()
         assert await health() == []
 
         again = await provider.register(service, port=80, id="o1")
@@ -84,19 +79,17 @@ async def test_checks_live_and_die_with_the_registration_that_brings_them(
         assert await health() == [("passing", "")]
 
 
-async def test_a_deregistered_instance_is_gone_for_everybody(
-    cluster: Cluster, service: str
-) -> None:
+async def test_deregistration_reaches_every_node(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as other:
-        mine = await provider.register(service, port=80, id="o1")
+        registration = await provider.register(service, port=80, id="o1")
         await provider.register(service, port=81, id="o2")
         await provider.register(service, port=82, id="o3", version="3")
 
-        await mine.deregister()
+        await registration.deregister()
         await other.deregister(service, "o2")
 
         for name in cluster.names:
-            assert await cluster.reads(name, service) == {"o3": "3"}
+            assert await cluster.versions(name, service) == {"o3": "3"}
         with pytest.raises(UnknownInstance):
             await other.deregister(service, "o2")
 
@@ -105,10 +98,10 @@ async def test_critical_instance_is_resolved_only_on_request(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
-        ill = await provider.register(service, port=80, id="o1")
+        unhealthy = await provider.register(service, port=80, id="o1")
         await provider.register(service, port=81, id="o2")
 
-        await ill.set_health("critical", "its disk is full")
+        await unhealthy.set_health("critical", "its disk is full")
 
         usable = await consumer.resolve(service, consistency="linearizable")
         every = await consumer.resolve(service, health="any")
@@ -117,53 +110,49 @@ async def test_critical_instance_is_resolved_only_on_request(
         assert {each.instance.id for each in every.records} == {"o1", "o2"}
         assert [each.why for each in critical.records] == ["its disk is full"]
 
-        await ill.set_health("passing")
+        await unhealthy.set_health("passing")
 
         again = await consumer.resolve(service, consistency="linearizable")
         assert len(again.records) == 2
 
 
-async def test_a_drain_returns_when_all_watchers_have_seen_it_and_not_before(
-    cluster: Cluster, service: str
-) -> None:
-    here = cluster.names[-1]
-    async with cluster.client(here) as provider, contextlib.AsyncExitStack() as stack:
+async def test_drain_waits_for_the_watchers_at_every_node(cluster: Cluster, service: str) -> None:
+    first_node = cluster.names[-1]
+    async with cluster.client(first_node) as provider, contextlib.AsyncExitStack() as stack:
         draining = await provider.register(service, port=80, id="o1")
         peers = [await stack.enter_async_context(cluster.peer(name)) for name in cluster.names]
-        followers = [await watched(peer, service) for peer in peers]
+        recorders = [await raw_watch(peer, service) for peer in peers]
 
-        async def confirm(follower: Follower) -> None:
-            change = await follower.until("changed", "o1")
+        async def confirm(recorder: WatchRecorder) -> None:
+            change = await recorder.next_of("changed", "o1")
             seen.append(change.record.health)
-            follower.confirm(change.revision)
+            recorder.confirm(change.revision)
 
         seen: list[str] = []
-        confirming = [asyncio.create_task(confirm(follower)) for follower in followers]
+        confirming = [asyncio.create_task(confirm(recorder)) for recorder in recorders]
         drained = await draining.drain(deadline=20)
         assert (drained.watchers, drained.unseen) == (len(peers), 0)
         assert seen == ["draining"] * len(peers)
         await asyncio.gather(*confirming)
 
-        assert list(await cluster.reads(cluster.names[-1], service)) == []
+        assert list(await cluster.versions(cluster.names[-1], service)) == []
 
 
-async def test_a_drain_tells_of_a_watcher_that_does_not_confirm_at_whichever_node_it_is(
+async def test_drain_counts_unconfirmed_watchers_at_every_node(
     cluster: Cluster, service: str
 ) -> None:
-    here = cluster.names[-1]
-    async with cluster.client(here) as provider, contextlib.AsyncExitStack() as stack:
+    first_node = cluster.names[-1]
+    async with cluster.client(first_node) as provider, contextlib.AsyncExitStack() as stack:
         draining = await provider.register(service, port=80, id="o1")
         for name in cluster.names:
-            await watched(await stack.enter_async_context(cluster.peer(name)), service)
+            await raw_watch(await stack.enter_async_context(cluster.peer(name)), service)
 
         drained = await draining.drain(deadline=0.1)
 
         assert (drained.watchers, drained.unseen) == (len(cluster.names), len(cluster.names))
 
 
-async def test_a_query_finds_those_that_meet_every_condition(
-    cluster: Cluster, service: str
-) -> None:
+async def test_query_matches_all_of_its_conditions(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
         for number, zone in enumerate(("east", "east", "west")):
             await provider.register(
@@ -192,7 +181,7 @@ async def test_a_query_finds_those_that_meet_every_condition(
         assert await found(meta={"n": "2"}) == {"o2"}
 
 
-async def test_the_list_of_services_counts_what_is_there_and_what_is_usable(
+async def test_service_list_counts_all_and_pickable_instances(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.client() as provider:
@@ -223,22 +212,22 @@ async def test_registering_an_existing_id_fences_the_previous_owner(
 
 
 async def test_superseded_provider_is_notified_across_nodes(cluster: Cluster, service: str) -> None:
-    here, there = cluster.names[0], cluster.after(cluster.names[0])
-    async with cluster.client(here) as first, cluster.client(there) as second:
+    first_node, second_node = cluster.names[0], cluster.after(cluster.names[0])
+    async with cluster.client(first_node) as first, cluster.client(second_node) as second:
         old = await first.register(service, port=80, id="o1")
         await second.register(service, port=81, id="o1")
 
         assert isinstance(await old.ended(), Superseded)
 
 
-async def test_a_client_that_leaves_takes_along_what_is_not_permanent(
+async def test_closing_a_client_keeps_only_permanent_instances(
     cluster: Cluster, service: str
 ) -> None:
-    async with cluster.client() as consumer, following(consumer, service) as follower:
+    async with cluster.client() as consumer, client_watch(consumer, service) as recorder:
         async with cluster.client() as provider:
             await provider.register(service, port=80, id="leased")
             await provider.register(service, port=81, id="permanent", ttl=0)
-        await follower.until("down", "leased")
+        await recorder.next_of("down", "leased")
 
         left = await consumer.resolve(service, consistency="linearizable", health="any")
         assert [each.instance.id for each in left.records] == ["permanent"]
@@ -261,9 +250,7 @@ async def test_invalid_field_is_rejected_by_name_and_changes_nothing(
             client.register(service, port=0)
 
 
-async def test_a_consumer_picks_among_what_is_registered_and_hears_when_there_is_nothing(
-    cluster: Cluster, service: str
-) -> None:
+async def test_pick_raises_until_instances_are_registered(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
         view = consumer.service(service, policy="round_robin")
         with pytest.raises(NoInstance):
@@ -277,10 +264,10 @@ async def test_a_consumer_picks_among_what_is_registered_and_hears_when_there_is
                 return {view.pick().id for _ in range(3)} == {"o0", "o1", "o2"}
             return False
 
-        await until(has_all)
+        await wait_until(has_all)
 
 
-async def test_all_nodes_make_the_same_of_what_is_written_at_once_at_all_of_them(
+async def test_concurrent_writes_leave_all_nodes_in_one_state(
     cluster: Cluster, service: str
 ) -> None:
     async def write(name: str, number: int) -> None:

@@ -3,148 +3,138 @@
 import asyncio
 from itertools import count
 
+from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
-from tests.system.contract.engines import ELECTING, ENGINES, KEEPING, OF_SEVERAL, OUTLIVING, on
-from tests.system.contract.telling import following
+from tests.system.contract.engines import DURABLE, ENGINES, REPLICATED, WITH_LEADER, on
+from tests.system.contract.watches import client_watch
 from waypost._client.registry import Registry
 
 
-@on(KEEPING)
+@on(DURABLE)
 async def test_acknowledged_writes_survive_a_crash_of_all_nodes(
-    rough: Cluster, service: str
+    faulty: Cluster, service: str
 ) -> None:
-    await asyncio.gather(*(write_some(rough, name, service) for name in rough.names))
-    before = await rough.state(rough.names[0])
-    revision = rough.status(rough.names[0]).revision
-    cluster_id = rough.status(rough.names[0]).cluster
+    await asyncio.gather(*(write_some(faulty, name, service) for name in faulty.names))
+    before = await faulty.state(faulty.names[0])
+    revision = faulty.status(faulty.names[0]).revision
+    cluster_id = faulty.status(faulty.names[0]).cluster
 
-    await rough.kill(*rough.names)
-    await rough.start()
+    await faulty.kill(*faulty.names)
+    await faulty.start()
 
-    for name in rough.names:
-        after = await rough.state(name)
-        mine = {key: record for key, record in after.items() if key[0] == service}
-        assert mine == {key: record for key, record in before.items() if key[0] == service}
-        assert len(mine) == 20 * len(rough.names)
-        assert rough.status(name).revision >= revision
-        assert rough.status(name).cluster == cluster_id
+    for name in faulty.names:
+        after = await faulty.state(name)
+        records = {key: record for key, record in after.items() if key[0] == service}
+        assert records == {key: record for key, record in before.items() if key[0] == service}
+        assert len(records) == 20 * len(faulty.names)
+        assert faulty.status(name).revision >= revision
+        assert faulty.status(name).cluster == cluster_id
 
 
-@on(KEEPING)
-async def test_revisions_go_on_after_a_restart_and_are_never_used_twice(
-    rough: Cluster, service: str
-) -> None:
+@on(DURABLE)
+async def test_revisions_keep_increasing_after_a_restart(faulty: Cluster, service: str) -> None:
     revisions = []
-    async with rough.client() as client:
+    async with faulty.client() as client:
         for turn in range(2):
             registered = await client.register(service, port=80, id=f"o{turn}", ttl=0)
             result = await client.resolve(service, consistency="linearizable")
             revisions += [r.revision for r in result.records if r.instance == registered.instance]
-            await rough.stop()
-            await rough.start()
+            await faulty.stop()
+            await faulty.start()
     assert revisions == sorted(set(revisions))
     assert len(revisions) == 2
 
 
-@on([engine for engine in ENGINES if not engine.keeps])
+@on([engine for engine in ENGINES if not engine.is_durable])
 async def test_providers_repopulate_an_in_memory_registry_after_restart(
-    rough: Cluster, service: str
+    faulty: Cluster, service: str
 ) -> None:
-    async with rough.client() as provider, rough.client() as consumer:
+    async with faulty.client() as provider, faulty.client() as consumer:
         registered = await provider.register(service, port=80, id="o1")
-        before = rough.status(rough.names[0]).cluster
-        async with following(consumer, service) as follower:
-            await follower.until("up")
-            await rough.stop()
-            await rough.start()
+        before = faulty.status(faulty.names[0]).cluster
+        async with client_watch(consumer, service) as recorder:
+            await recorder.next_of("up")
+            await faulty.stop()
+            await faulty.start()
             await registered.update(version="2")
-            while follower.changes[-1].record.instance.version != "2":
-                await follower.next()
-            assert "down" not in follower.kinds
-        assert rough.status(rough.names[0]).cluster != before
+            while recorder.changes[-1].record.instance.version != "2":
+                await recorder.next()
+            assert "down" not in recorder.kinds
+        assert faulty.status(faulty.names[0]).cluster != before
 
 
-@on(OF_SEVERAL)
-async def test_a_node_that_was_away_has_all_that_it_missed_when_it_is_back(
-    rough: Cluster, service: str
-) -> None:
-    away = rough.names[-1]
-    await rough.kill(away)
-    await write_some(rough, rough.names[0], service)
-    await rough.start(away)
+@on(REPLICATED)
+async def test_restarted_node_catches_up(faulty: Cluster, service: str) -> None:
+    away = faulty.names[-1]
+    await faulty.kill(away)
+    await write_some(faulty, faulty.names[0], service)
+    await faulty.start(away)
 
-    here, there = await rough.state(away), await rough.state(rough.names[0])
-    assert here == there
-    assert len([key for key in here if key[0] == service]) == 20
+    restarted, other = await faulty.state(away), await faulty.state(faulty.names[0])
+    assert restarted == other
+    assert len([key for key in restarted if key[0] == service]) == 20
 
 
-@on(OUTLIVING)
-async def test_no_write_fails_when_the_node_that_leads_is_lost_while_writes_go_on(
-    rough: Cluster, service: str
-) -> None:
+@on(REPLICATED)
+async def test_no_write_fails_when_the_leader_is_lost(faulty: Cluster, service: str) -> None:
     async with (
-        rough.client() as writer,
-        rough.client() as consumer,
-        following(consumer, service) as follower,
+        faulty.client() as writer,
+        faulty.client() as consumer,
+        client_watch(consumer, service) as recorder,
     ):
         acknowledged: list[str] = []
         writing = asyncio.create_task(keep_writing(writer, service, acknowledged))
-        await more(acknowledged, writing)
-        lost = rough.caretaker()
-        await rough.kill(lost)
-        await more(acknowledged, writing)
-        await rough.start(lost)
-        await more(acknowledged, writing)
+        await wait_for_writes(acknowledged, writing)
+        lost = faulty.leader_or_any()
+        await faulty.kill(lost)
+        await wait_for_writes(acknowledged, writing)
+        await faulty.start(lost)
+        await wait_for_writes(acknowledged, writing)
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
 
-        await follower.until("up", acknowledged[-1])
-        assert set(acknowledged) <= set(await rough.reads(lost, service))
-        changes = [change.record.instance.id for change in follower.changes]
-        assert len(changes) == len(set(changes)), "each came up once"
+        await recorder.next_of("up", acknowledged[-1])
+        assert set(acknowledged) <= set(await faulty.versions(lost, service))
+        changes = [change.record.instance.id for change in recorder.changes]
+        assert len(changes) == len(set(changes)), "an instance came up twice"
         assert [each for each in changes if each in acknowledged] == acknowledged
 
 
-@on(OF_SEVERAL)
-async def test_a_planned_restart_of_each_node_in_turn_is_noticed_by_nobody(
-    rough: Cluster, service: str
-) -> None:
-    async with rough.client() as provider, rough.client() as writer, rough.client() as consumer:
+@on(REPLICATED)
+async def test_rolling_restart_is_invisible_to_clients(faulty: Cluster, service: str) -> None:
+    async with faulty.client() as provider, faulty.client() as writer, faulty.client() as consumer:
         registered = await provider.register(service, port=80, id="o1")
-        async with following(consumer, service) as follower:
-            await follower.until("up")
+        async with client_watch(consumer, service) as recorder:
+            await recorder.next_of("up")
             acknowledged: list[str] = []
             other = f"{service}-others"
             writing = asyncio.create_task(keep_writing(writer, other, acknowledged))
-            for name in rough.names:
-                await more(acknowledged, writing)
-                await rough.stop(name)
-                await more(acknowledged, writing)
-                await rough.start(name)
+            for name in faulty.names:
+                await wait_for_writes(acknowledged, writing)
+                await faulty.stop(name)
+                await wait_for_writes(acknowledged, writing)
+                await faulty.start(name)
             writing.cancel()
             await asyncio.gather(writing, return_exceptions=True)
             await registered.update(version="2")
-            await follower.until("changed")
+            await recorder.next_of("changed")
 
-            assert follower.kinds == ["up", "changed"], "it was suspect or gone in between"
-            assert set(acknowledged) <= set(await rough.reads(rough.names[0], other))
+            assert recorder.kinds == ["up", "changed"], "the instance was suspect or removed"
+            assert set(acknowledged) <= set(await faulty.versions(faulty.names[0], other))
 
 
-@on(ELECTING)
-async def test_a_planned_stop_of_the_leader_waits_for_no_election(
-    rough: Cluster, service: str
-) -> None:
-    """Another one leads before the one that stops is gone."""
-    lost = rough.caretaker()
-    others = [rough.up[name].node for name in rough.names if name != lost]
-    await rough.up[lost].node.hand_over()
-    assert rough.up[lost].node.leader != lost
+@on(WITH_LEADER)
+async def test_stopping_leader_transfers_leadership_first(faulty: Cluster, service: str) -> None:
+    lost = faulty.leader_or_any()
+    others = [faulty.up[name].node for name in faulty.names if name != lost]
+    await faulty.up[lost].node.hand_over()
+    assert faulty.up[lost].node.leader != lost
     assert any(node.leader not in ("", lost) for node in others)
-    await rough.stop(lost)
+    await faulty.stop(lost)
 
 
-async def write_some(rough: Cluster, name: str, service: str) -> None:
-    async with rough.peer(name) as peer:
+async def write_some(faulty: Cluster, name: str, service: str) -> None:
+    async with faulty.peer(name) as peer:
         for turn in range(20):
             await peer.register(service, f"{name}{turn}", version=str(turn))
 
@@ -155,11 +145,8 @@ async def keep_writing(client: Registry, service: str, acknowledged: list[str]) 
         acknowledged.append(f"o{turn}")
 
 
-async def more(acknowledged: list[str], writing: "asyncio.Task[None]") -> None:
-    """Wait until ten more are acknowledged."""
-    aim = len(acknowledged) + 10
-    async with asyncio.timeout(20):
-        while len(acknowledged) < aim:
-            if writing.done():
-                writing.result()
-            await asyncio.sleep(0.002)
+async def wait_for_writes(acknowledged: list[str], writing: "asyncio.Task[None]") -> None:
+    """Wait until ten more writes are acknowledged."""
+    target = len(acknowledged) + 10
+    await wait_until(lambda: len(acknowledged) >= target or writing.done())
+    assert not writing.done(), writing.result()

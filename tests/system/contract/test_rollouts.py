@@ -2,22 +2,20 @@
 
 import asyncio
 
-from tests.system.contract.clusters import Cluster, eventually
-from tests.system.contract.engines import KEEPING, on
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster, ignoring_errors
+from tests.system.contract.engines import DURABLE, on
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost.model import Instance
 
 
 async def start(cluster: Cluster, service: str) -> None:
-    registry, features = (
-        cluster.up[cluster.names[0]].registry,
-        cluster.up[cluster.names[0]].features,
-    )
+    server = cluster.up[cluster.names[0]]
     for version in "12":
         instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
-        await registry.register(instance, ttl_ms=0)
-    await features.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
+        await server.registry.register(instance, ttl_ms=0)
+    await server.features.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
 
 
 async def report_until_ended(cluster: Cluster, service: str, errors: int) -> RolloutStatus:
@@ -30,10 +28,10 @@ async def report_until_ended(cluster: Cluster, service: str, errors: int) -> Rol
             new = InstanceCounts("i2", "2", Counts(50, errors, {9: 50 - errors}))
             old = InstanceCounts("i1", "1", Counts(450, 0, {9: 450}))
             server.features.traffic.report(identity, TrafficReport("c", 200, {service: [new, old]}))
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(0.2)  # This is the period of the reports.
         return not (await server.features.rollouts.handle(request)).is_active
 
-    await eventually(has_ended)
+    await wait_until(ignoring_errors(has_ended))
     return await server.features.rollouts.handle(request)
 
 
@@ -45,12 +43,12 @@ async def test_errors_at_another_node_cause_a_rollback(cluster: Cluster, service
     assert (ended.state, ended.shares) == ("rolled_back", {"1": 100, "2": 0})
 
 
-@on(KEEPING)
-async def test_rollout_completes_after_a_crash(rough: Cluster, service: str) -> None:
-    await start(rough, service)
-    victim = max(rough.up, key=lambda name: rough.up[name].node.is_coordinator)
+@on(DURABLE)
+async def test_rollout_completes_after_a_crash(faulty: Cluster, service: str) -> None:
+    await start(faulty, service)
+    victim = max(faulty.up, key=lambda name: faulty.up[name].node.is_coordinator)
 
-    await rough.kill(victim)
-    await (rough.led() if rough.engine.outlives else rough.start(victim))
+    await faulty.kill(victim)
+    await (faulty.wait_ready() if faulty.up else faulty.start(victim))
 
-    assert (await report_until_ended(rough, service, errors=0)).shares == {"1": 0, "2": 100}
+    assert (await report_until_ended(faulty, service, errors=0)).shares == {"1": 0, "2": 100}

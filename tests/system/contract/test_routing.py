@@ -4,8 +4,9 @@ import asyncio
 from pathlib import Path
 
 import waypost
-from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.engines import KEEPING, OUTLIVING, on
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster
+from tests.system.contract.engines import DURABLE, REPLICATED, on
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import Inspect
 from waypost._server.app import Server
@@ -31,7 +32,7 @@ async def test_consumers_at_every_node_follow_the_rule(cluster: Cluster, service
                 assert shares_of(watch) == SHARES
 
                 await cluster.up[cluster.after(name)].features.routing.clear(service)
-                await until(lambda: shares_of(watch) is None)
+                await wait_until(lambda: shares_of(watch) is None)
                 await client.remove_split(service)
 
 
@@ -53,29 +54,31 @@ async def test_every_node_has_the_same_history(cluster: Cluster, service: str) -
     assert pages == [pages[0]] * len(pages)
 
 
-@on(OUTLIVING)
-async def test_consumer_follows_the_rule_after_its_node_fails(rough: Cluster, service: str) -> None:
-    lost = rough.caretaker()
-    async with rough.client(lost) as client, client.watch(service) as watch:
+@on(REPLICATED)
+async def test_consumer_follows_the_rule_after_its_node_fails(
+    faulty: Cluster, service: str
+) -> None:
+    lost = faulty.leader_or_any()
+    async with faulty.client(lost) as client, client.watch(service) as watch:
         await client.split(service, SHARES)
-        await until(lambda: shares_of(watch) == SHARES)
+        await wait_until(lambda: shares_of(watch) == SHARES)
 
-        await rough.kill(lost)
-        await rough.led()
-        await rough.up[rough.after(lost)].features.routing.set_split(service, {"2": 100})
-        await rough.start(lost)
+        await faulty.kill(lost)
+        await faulty.wait_ready()
+        await faulty.up[faulty.after(lost)].features.routing.set_split(service, {"2": 100})
+        await faulty.start(lost)
 
-        await until(lambda: shares_of(watch) == {"2": 100})
+        await wait_until(lambda: shares_of(watch) == {"2": 100})
 
 
-@on(KEEPING)
-async def test_rule_survives_a_crash_of_all_nodes(rough: Cluster, service: str) -> None:
-    revision = await rough.up[rough.names[0]].features.routing.set_split(service, SHARES)
+@on(DURABLE)
+async def test_rule_survives_a_crash_of_all_nodes(faulty: Cluster, service: str) -> None:
+    revision = await faulty.up[faulty.names[0]].features.routing.set_split(service, SHARES)
 
-    await rough.kill(*rough.names)
-    await rough.start()
+    await faulty.kill(*faulty.names)
+    await faulty.start()
 
-    for server in rough.up.values():
+    for server in faulty.up.values():
         await server.node.barrier()
         assert server.features.routing.get(service) == RoutingRule(SHARES, revision=revision)
 

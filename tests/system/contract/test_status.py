@@ -1,16 +1,17 @@
 """Contract tests for the status that each node reports about itself and its cluster."""
 
-from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.engines import ELECTING, on
-from tests.system.contract.telling import watched
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster
+from tests.system.contract.engines import WITH_LEADER, on
+from tests.system.contract.watches import raw_watch
 
 
-async def test_status_names_the_engine_and_what_it_keeps(cluster: Cluster, service: str) -> None:
+async def test_status_reports_the_engine_and_its_durability(cluster: Cluster) -> None:
     for name in cluster.names:
         async with cluster.client(name) as client:
             status = await client.status()
         assert status.engine == cluster.engine.name
-        assert status.durable == cluster.engine.keeps
+        assert status.durable == cluster.engine.is_durable
         assert status.writable
         assert status.released
         assert status.epoch >= 1
@@ -19,11 +20,9 @@ async def test_status_names_the_engine_and_what_it_keeps(cluster: Cluster, servi
         assert status.age_ms < 60_000
 
 
-async def test_all_nodes_are_of_one_registry_and_hold_the_same(
-    cluster: Cluster, service: str
-) -> None:
+async def test_nodes_report_the_same_cluster_and_revision(cluster: Cluster, service: str) -> None:
     def has_settled() -> bool:
-        # On an etcd, nodes learn of each other by leases, for which no read of the log waits.
+        # Background writes can change the revision between two statuses.
         now = [cluster.status(name) for name in cluster.names]
         seen = {(len(each.members), each.revision, each.leader) for each in now}
         return seen == {(len(now), now[0].revision, now[0].leader)}
@@ -32,7 +31,7 @@ async def test_all_nodes_are_of_one_registry_and_hold_the_same(
         await client.register(service, port=80)
         for name in cluster.names:
             await cluster.state(name)
-        await until(has_settled)
+        await wait_until(has_settled)
         statuses = [cluster.status(name) for name in cluster.names]
 
     assert [status.node for status in statuses] == list(cluster.names)
@@ -44,8 +43,8 @@ async def test_all_nodes_are_of_one_registry_and_hold_the_same(
     assert len(same) == 1
 
 
-@on(ELECTING)
-async def test_one_node_leads_and_all_know_its_name(cluster: Cluster) -> None:
+@on(WITH_LEADER)
+async def test_all_nodes_report_the_same_leader(cluster: Cluster) -> None:
     statuses = [cluster.status(name) for name in cluster.names]
     (leader,) = {status.leader for status in statuses}
     roles = {status.node: status.role for status in statuses}
@@ -53,7 +52,7 @@ async def test_one_node_leads_and_all_know_its_name(cluster: Cluster) -> None:
     assert set(roles.values()) == {"follower"}
 
 
-async def test_status_over_http_is_the_same_and_readiness_says_ready(cluster: Cluster) -> None:
+async def test_http_status_matches_and_readiness_passes(cluster: Cluster) -> None:
     for name in cluster.names:
         async with cluster.http(name) as http:
             over_http = (await http.get("/status")).json()
@@ -65,7 +64,7 @@ async def test_status_over_http_is_the_same_and_readiness_says_ready(cluster: Cl
         assert ready.status_code == 200
 
 
-async def test_the_numbers_follow_what_connects_watches_and_registers(
+async def test_status_counts_connections_sessions_and_watchers(
     cluster: Cluster, service: str
 ) -> None:
     name = cluster.names[-1]
@@ -73,7 +72,7 @@ async def test_the_numbers_follow_what_connects_watches_and_registers(
     async with cluster.peer(name) as peer:
         await peer.attach(f"s-{service}")
         await peer.register(service, "o1", f"s-{service}")
-        await watched(peer, service)
+        await raw_watch(peer, service)
         during = cluster.status(name)
         assert during.connections == before.connections + 1
         assert during.sessions == before.sessions + 1

@@ -1,6 +1,7 @@
 """Every node learns the traffic of every client, on every engine."""
 
-from tests.system.contract.clusters import Cluster, until
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster
 from waypost._protocol.traffic import Counts
 from waypost.model import Instance
 
@@ -22,5 +23,5 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
         async with cluster.client(name) as consumer, consumer.service(service).call():
             pass
 
-    await until(lambda: all(total.requests >= len(seen) for total in seen.values()))
+    await wait_until(lambda: all(total.requests >= len(seen) for total in seen.values()))
     assert {total.requests for total in seen.values()} == {len(seen)}

@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator
 
 import httpx2
 
-from tests.system.contract.clusters import Cluster, eventually
-from tests.system.contract.engines import KEEPING, OF_SEVERAL, OUTLIVING, on
-from tests.system.contract.telling import following, watched
+from tests.support.waiting import wait_until
+from tests.system.contract.clusters import Cluster, ignoring_errors
+from tests.system.contract.engines import DURABLE, REPLICATED, on
+from tests.system.contract.watches import client_watch, raw_watch
 from waypost._protocol import wire
 from waypost.model import Change
 
@@ -18,78 +19,75 @@ def in_order(changes: list[Change]) -> bool:
     return revisions == sorted(set(revisions))
 
 
-async def test_a_watch_tells_what_is_there_and_then_each_change_once_and_in_order(
+async def test_watch_delivers_snapshot_then_each_change_in_order(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
         registered = await provider.register(service, port=80, id="o1", version="0")
-        async with following(consumer, service) as follower:
-            there = await follower.next()
+        first_instance = registered.instance
+        await consumer.resolve(service, consistency="linearizable")
+        async with client_watch(consumer, service) as recorder:
+            initial = await recorder.next()
             for version in range(1, 6):
                 await registered.update(version=str(version))
             await registered.set_health("critical", "tired")
             await registered.deregister()
-            gone = await follower.until("down")
+            gone = await recorder.next_of("down")
 
-            assert (there.kind, there.record.instance) == (
-                "up",
-                follower.changes[0].record.instance,
-            )
-            assert follower.kinds == ["up", *["changed"] * 6, "down"]
-            versions = [each.record.instance.version for each in follower.changes]
+            assert (initial.kind, initial.record.instance) == ("up", first_instance)
+            assert recorder.kinds == ["up", *["changed"] * 6, "down"]
+            versions = [each.record.instance.version for each in recorder.changes]
             assert versions == ["0", "1", "2", "3", "4", "5", "5", "5"]
-            assert in_order(follower.changes)
+            assert in_order(recorder.changes)
             assert gone.record.health == "critical"
 
 
-async def test_every_node_tells_its_watchers_the_same(cluster: Cluster, service: str) -> None:
+async def test_watchers_at_every_node_get_the_same_changes(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider:
         peers = [cluster.peer(name) for name in cluster.names]
         opened = [await peer.__aenter__() for peer in peers]
-        followers = [await watched(peer, service) for peer in opened]
+        recorders = [await raw_watch(peer, service) for peer in opened]
 
         for number in range(5):
             registered = await provider.register(service, port=80, id=f"o{number}")
             await registered.update(weight=number)
         await provider.deregister(service, "o4")
-        for follower in followers:
-            await follower.until("down", "o4")
+        for recorder in recorders:
+            await recorder.next_of("down", "o4")
         for peer in peers:
             await peer.__aexit__(None, None, None)
 
-        assert len(followers[0].changes) == 11
-        assert in_order(followers[0].changes)
-        assert all(each.changes == followers[0].changes for each in followers)
+        assert len(recorders[0].changes) == 11
+        assert in_order(recorders[0].changes)
+        assert all(each.changes == recorders[0].changes for each in recorders)
 
 
-async def test_a_watch_of_all_services_tells_of_each_of_them(
-    cluster: Cluster, service: str
-) -> None:
+async def test_watch_of_all_services_covers_every_namespace(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.peer(cluster.names[-1]) as peer:
-        follower = await watched(peer, "")
+        recorder = await raw_watch(peer, "")
         await provider.register(service, port=80, id="o1")
         await provider.register(f"team-a/{service}", port=81, id="o2")
-        await follower.until("up", "o2")
+        await recorder.next_of("up", "o2")
 
-        mine = [c.record.instance for c in follower.changes if service in c.record.instance.service]
-        assert [each.service for each in mine] == [service, f"team-a/{service}"]
+        instances = [
+            c.record.instance for c in recorder.changes if service in c.record.instance.service
+        ]
+        assert [each.service for each in instances] == [service, f"team-a/{service}"]
 
 
-async def test_a_watch_resumes_at_another_node_where_it_stopped(
-    cluster: Cluster, service: str
-) -> None:
-    here = cluster.names[0]
+async def test_watch_resumes_at_another_node(cluster: Cluster, service: str) -> None:
+    first_node = cluster.names[0]
     async with cluster.client() as provider:
-        async with cluster.peer(here) as peer:
-            before = await watched(peer, service)
+        async with cluster.peer(first_node) as peer:
+            before = await raw_watch(peer, service)
             await provider.register(service, port=80, id="o1")
-            last = await before.until("up", "o1")
+            last = await before.next_of("up", "o1")
         await provider.register(service, port=81, id="o2")
         await provider.deregister(service, "o1")
 
-        async with cluster.peer(cluster.after(here)) as peer:
-            after = await watched(peer, service, last.revision)
-            await after.until("down", "o1")
+        async with cluster.peer(cluster.after(first_node)) as peer:
+            after = await raw_watch(peer, service, last.revision)
+            await after.next_of("down", "o1")
 
         assert [(c.kind, c.record.instance.id) for c in after.changes] == [
             ("up", "o2"),
@@ -98,9 +96,7 @@ async def test_a_watch_resumes_at_another_node_where_it_stopped(
         assert in_order(before.changes + after.changes)
 
 
-async def test_a_watch_that_nothing_was_missed_by_is_told_so_and_gets_no_snapshot(
-    cluster: Cluster, service: str
-) -> None:
+async def test_up_to_date_watch_resumes_with_a_bookmark(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider, cluster.peer(cluster.names[-1]) as peer:
         registered = await provider.register(service, port=80, id="o1")
         (found,) = (await provider.resolve(service, consistency="linearizable")).records
@@ -111,7 +107,7 @@ async def test_a_watch_that_nothing_was_missed_by_is_told_so_and_gets_no_snapsho
 
 
 async def events(stream: httpx2.Response) -> AsyncIterator[tuple[str, int, dict[str, object]]]:
-    """Name, id and data of each server-sent event."""
+    """Yield the name, id and data of each server-sent event."""
     name, number = "", 0
     async for line in stream.aiter_lines():
         field, _, value = line.partition(": ")
@@ -123,13 +119,14 @@ async def events(stream: httpx2.Response) -> AsyncIterator[tuple[str, int, dict[
             yield name, number, json.loads(value)
 
 
-async def test_events_over_http_resume_at_another_node_by_their_id(
-    cluster: Cluster, service: str
-) -> None:
-    here, there = cluster.names[0], cluster.after(cluster.names[0])
+async def test_event_stream_resumes_at_another_node(cluster: Cluster, service: str) -> None:
+    first_node, second_node = cluster.names[0], cluster.after(cluster.names[0])
     query = {"service": service}
     async with cluster.client() as provider:
-        async with cluster.http(here) as http, http.stream("GET", "/watch", params=query) as stream:
+        async with (
+            cluster.http(first_node) as http,
+            http.stream("GET", "/watch", params=query) as stream,
+        ):
             local_events = events(stream)
             assert (await anext(local_events))[0] == "snapshot"
             await provider.register(service, port=80, id="o1")
@@ -139,7 +136,7 @@ async def test_events_over_http_resume_at_another_node_by_their_id(
 
         resumed = {"last-event-id": str(last)}
         async with (
-            cluster.http(there) as http,
+            cluster.http(second_node) as http,
             http.stream("GET", "/watch", params=query, headers=resumed) as stream,
         ):
             remote_events = events(stream)
@@ -148,64 +145,61 @@ async def test_events_over_http_resume_at_another_node_by_their_id(
             assert after > last
 
 
-@on(OUTLIVING)
-async def test_a_watch_goes_on_when_its_node_is_lost(rough: Cluster, service: str) -> None:
-    async with rough.client() as provider, rough.client() as consumer:
+@on(REPLICATED)
+async def test_watch_survives_the_loss_of_its_node(faulty: Cluster, service: str) -> None:
+    async with faulty.client() as provider, faulty.client() as consumer:
         registered = await provider.register(service, port=80, id="o1", version="0")
-        async with following(consumer, service) as follower:
+        async with client_watch(consumer, service) as recorder:
             for version in range(1, 16):
                 await registered.update(version=str(version))
                 if version in (5, 10):
                     gone = (await consumer.status()).node
-                    await rough.kill(gone)
+                    await faulty.kill(gone)
                     await registered.update(version=f"{version}+")
-                    await rough.start(gone)
-            while follower.changes[-1:] == [] or (
-                follower.changes[-1].record.instance.version != "15"
+                    await faulty.start(gone)
+            while recorder.changes[-1:] == [] or (
+                recorder.changes[-1].record.instance.version != "15"
             ):
-                await follower.next()
+                await recorder.next()
 
-            assert follower.kinds == ["up", *["changed"] * (len(follower.changes) - 1)]
-            assert in_order(follower.changes)
+            assert recorder.kinds == ["up", *["changed"] * (len(recorder.changes) - 1)]
+            assert in_order(recorder.changes)
 
 
-@on(KEEPING)
-async def test_a_watch_goes_on_when_the_whole_registry_was_restarted(
-    rough: Cluster, service: str
-) -> None:
-    async with rough.client() as provider, rough.client() as consumer:
+@on(DURABLE)
+async def test_watch_survives_a_restart_of_all_nodes(faulty: Cluster, service: str) -> None:
+    async with faulty.client() as provider, faulty.client() as consumer:
         await provider.register(service, port=80, id="o1", ttl=0)
-        async with following(consumer, service) as follower:
-            await follower.until("up", "o1")
-            await rough.stop()
-            await rough.start()
+        async with client_watch(consumer, service) as recorder:
+            await recorder.next_of("up", "o1")
+            await faulty.stop()
+            await faulty.start()
             await provider.register(service, port=81, id="o2", ttl=0)
-            await follower.until("up", "o2")
+            await recorder.next_of("up", "o2")
 
-            assert follower.kinds == ["up", "up"]
-            assert in_order(follower.changes)
+            assert recorder.kinds == ["up", "up"]
+            assert in_order(recorder.changes)
 
 
-@on(OF_SEVERAL)
-async def test_a_node_that_is_behind_tells_a_watcher_nothing_twice(
-    rough: Cluster, service: str
+@on(REPLICATED)
+async def test_lagging_node_repeats_no_change_to_a_resumed_watch(
+    faulty: Cluster, service: str
 ) -> None:
-    """It resumes at a node that was down while it was told of changes elsewhere."""
-    behind = rough.names[-1]
-    async with rough.client() as provider:
-        await rough.kill(behind)
-        async with rough.peer(rough.names[0]) as peer:
-            before = await watched(peer, service)
+    behind = faulty.names[-1]
+    async with faulty.client() as provider:
+        await faulty.kill(behind)
+        async with faulty.peer(faulty.names[0]) as peer:
+            before = await raw_watch(peer, service)
             for number in range(20):
                 await provider.register(service, port=80, id=f"o{number}", ttl=0)
-            last = await before.until("up", "o19")
-        starting = asyncio.create_task(rough.start(behind))
+            last = await before.next_of("up", "o19")
+        starting = asyncio.create_task(faulty.start(behind))
 
         async def resume() -> bool:
-            async with rough.peer(behind) as peer:
+            async with faulty.peer(behind) as peer:
                 frame_id = peer.request(wire.WATCH, wire.Watch(service, last.revision))
                 bookmark = await peer.receive(wire.BOOKMARK, frame_id)
                 return wire.decode_number(bookmark) >= last.revision
 
-        await eventually(resume)
+        await wait_until(ignoring_errors(resume))
         await starting

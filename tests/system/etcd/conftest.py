@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.etcd.servers import EtcdServer
+from tests.support.etcd import EtcdServer
 from waypost._server.interop.etcd.settings import EtcdSettings
 
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+from tests.support.waiting import wait_until
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import keys_of
@@ -16,8 +17,8 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import TimedOut, WaypostError
 
 
-class RecordingFollower:
-    """A follower that keeps everything."""
+class EntryRecorder:
+    """An ``EntryReceiver`` that records all callbacks."""
 
     def __init__(self) -> None:
         self.entries: list[tuple[int, int, bytes, int]] = []
@@ -25,30 +26,24 @@ class RecordingFollower:
         self.passed: list[int] = []
         self.restores: list[tuple[int, bytes]] = []
         self.end: WaypostError | None = None
-        self._changed = asyncio.Event()
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         self.entries.append((index, kind, payload, request_id))
-        self._changed.set()
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
         self.restores.append((index, b"".join(chunks)))
-        self._changed.set()
 
     def refused(self, request_id: int, error: WaypostError) -> None:
         assert request_id not in self.refusals
         self.refusals[request_id] = error
-        self._changed.set()
 
     def caught_up(self, request_id: int) -> None:
         self.passed.append(request_id)
-        self._changed.set()
 
     def settled(self) -> None: ...
 
     def ended(self, error: WaypostError) -> None:
         self.end = error
-        self._changed.set()
 
     @property
     def payloads(self) -> list[bytes]:
@@ -58,34 +53,27 @@ class RecordingFollower:
     def request_ids(self) -> list[int]:
         return [request_id for *_, request_id in self.entries if request_id]
 
-    async def count(self, number: int) -> None:
-        """Wait for so many entries."""
-        await self.until(lambda: len(self.entries) >= number)
-
-    async def until(self, condition: object, seconds: float = 30.0) -> None:
-        assert callable(condition)
-        async with asyncio.timeout(seconds):
-            while not condition():
-                self._changed.clear()
-                await self._changed.wait()
+    async def wait_for(self, count: int) -> None:
+        """Wait until at least ``count`` entries have been delivered."""
+        await wait_until(lambda: len(self.entries) >= count, lambda: self.refusals)
 
 
-class Holding(EtcdClient):
-    """A client that can keep back what etcd answers to reads, and lose it."""
+class DelayingClient(EtcdClient):
+    """A client that can delay the responses to reads, and then lose them."""
 
     is_lost = False
 
     def __init__(self, settings: EtcdSettings) -> None:
         super().__init__(settings)
         self.held = asyncio.Event()
-        """One is kept back."""
+        """Set once a response is being delayed."""
         self._may_pass = asyncio.Event()
         self._may_pass.set()
 
     def hold(self) -> None:
         self._may_pass.clear()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         self._may_pass.set()
 
     async def snapshot_of(self, *args: object, **more: object) -> rpc.TxnResponse:
@@ -94,12 +82,12 @@ class Holding(EtcdClient):
             self.held.set()
             await self._may_pass.wait()
             if self.is_lost:
-                raise TimedOut("lost on its way")
+                raise TimedOut("The response was lost.")
         return response
 
 
-class Forgetful(EtcdClient):
-    """A client that loses what etcd answers to the next so many transactions."""
+class LossyClient(EtcdClient):
+    """A client that loses the responses to the next ``losses`` transactions."""
 
     losses = 0
 
@@ -107,43 +95,43 @@ class Forgetful(EtcdClient):
         response = await super().txn(*args, **more)  # type: ignore[arg-type]
         if self.losses > 0:
             self.losses -= 1
-            raise TimedOut("lost on its way")
+            raise TimedOut("The response was lost.")
         return response
 
 
 class Writer:
-    """One node's log and what it heard."""
+    """One node's log, and the entries that the log has delivered."""
 
     def __init__(
-        self, log: EtcdLog, follower: RecordingFollower, client: EtcdClient, found: Found
+        self, log: EtcdLog, recorder: EntryRecorder, client: EtcdClient, found: Found
     ) -> None:
         self.log = log
-        self.follower = follower
+        self.recorder = recorder
         self.client = client
         self._found = found
 
     async def start(self) -> None:
-        """Follow the log from where it was found."""
+        """Follow the log from the position at which it was opened."""
         await self.log.start(self._found)
 
     async def append(self, payload: bytes, request_id: int) -> None:
-        """Append, and wait for the answer."""
+        """Append an entry, and wait for the outcome."""
         self.log.append(payload, request_id)
-        await self.follower.until(
+        await wait_until(
             lambda: (
-                request_id in self.follower.request_ids
-                or request_id in self.follower.refusals
-                or self.follower.end
+                request_id in self.recorder.request_ids
+                or request_id in self.recorder.refusals
+                or self.recorder.end
             )
         )
 
 
-async def opened(settings: EtcdSettings, name: str, client: EtcdClient) -> Writer:
-    cluster, epoch = await find_epoch(client, settings.prefix)
+async def open_writer(settings: EtcdSettings, name: str, client: EtcdClient) -> Writer:
+    cluster, epoch = await find_epoch(client, settings.prefix, may_create=True)
     found = await open_epoch(client, settings.prefix, cluster, epoch, name, lambda: dump(Catalog()))
-    follower = RecordingFollower()
-    log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, follower)
-    return Writer(log, follower, client, found)
+    recorder = EntryRecorder()
+    log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, recorder)
+    return Writer(log, recorder, client, found)
 
 
 @contextlib.asynccontextmanager
@@ -151,10 +139,10 @@ async def writer(
     settings: EtcdSettings, name: str = "a", client: EtcdClient | None = None
 ) -> AsyncIterator[Writer]:
     client = client or EtcdClient(settings)
-    it = await opened(settings, name, client)
-    await it.start()
+    opened = await open_writer(settings, name, client)
+    await opened.start()
     try:
-        yield it
+        yield opened
     finally:
-        await it.log.stop()
+        await opened.log.stop()
         client.close()

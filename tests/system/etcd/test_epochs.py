@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.system.etcd.logs import RecordingFollower
+from tests.system.etcd.logs import EntryRecorder
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.entry import Ballot
 from waypost._consensus.core.epoch import (
@@ -25,34 +25,34 @@ from waypost.errors import CorruptData, Invalid, Unavailable
 
 MEMBERS = {7: Peer("a", "127.0.0.1:1"), 8: Peer("b", "127.0.0.1:2")}
 EPOCH = Epoch(0xABC, 4, "etcd", MEMBERS, 1_001, 7, Ballot(3, 2, 7), MEMBERS)
-STATE = [b"all that there is at index 1000", bytes(1_500_000)]
+STATE = [b"the state at index 1000", bytes(1_500_000)]
 CLUSTER = "00000000000000ab"
 
 
 async def _log(
     client: EtcdClient, root: str, epoch: Epoch, name: str
-) -> tuple[EtcdLog, RecordingFollower]:
+) -> tuple[EtcdLog, EntryRecorder]:
     await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, is_member=True)
     found = await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, held=0)
     assert b"".join(found.chunks) == b"".join(STATE)
-    follower = RecordingFollower()
-    log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, follower)
+    recorder = EntryRecorder()
+    log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, recorder)
     await log.start(found)
-    assert follower.restores == [(1_000, b"".join(STATE))]
-    return log, follower
+    assert recorder.restores == [(1_000, b"".join(STATE))]
+    return log, recorder
 
 
-async def test_the_log_goes_on_where_the_epoch_before_ended_and_after_the_seal(
+async def test_indexes_continue_across_epochs(
     settings: EtcdSettings,
 ) -> None:
     client = EtcdClient(settings)
-    (a, follower), (b, _) = await asyncio.gather(
+    (a, recorder), (b, _) = await asyncio.gather(
         *(_log(client, settings.prefix, EPOCH, name) for name in "ab")
     )
     a.append(b"first", 1)
     a.append(encode_proposed(Proposed(5, "raft", MEMBERS, 7)), 2, kind=KIND_SEAL)
-    await follower.count(2)
-    (first, seal) = follower.entries
+    await recorder.wait_for(2)
+    (first, seal) = recorder.entries
 
     assert first == (1_001, KIND_BATCH, b"first", 1)
     assert (seal[0], seal[1], seal[3]) == (1_002, KIND_SEAL, 2)
@@ -63,7 +63,7 @@ async def test_the_log_goes_on_where_the_epoch_before_ended_and_after_the_seal(
     client.close()
 
 
-async def test_a_node_whose_state_is_another_one_does_not_take_part(settings: EtcdSettings) -> None:
+async def test_member_with_a_different_state_is_rejected(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
     await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE, is_member=True)
 
@@ -74,28 +74,28 @@ async def test_a_node_whose_state_is_another_one_does_not_take_part(settings: Et
     client.close()
 
 
-def test_another_seal_leads_to_another_log() -> None:
+def test_different_seal_gives_a_different_key_prefix() -> None:
     forked = Epoch(0xABC, 4, "etcd", MEMBERS, 1_001, 7, Ballot(3, 9, 8), MEMBERS)
 
     assert keys_of("/x", CLUSTER, EPOCH).prefix != keys_of("/x", CLUSTER, forked).prefix
 
 
-async def test_the_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> None:
+async def test_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
-    await find_epoch(client, settings.prefix)
+    await find_epoch(client, settings.prefix, may_create=True)
 
     with pytest.raises(Invalid, match="used by another registry"):
         await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE)
     client.close()
 
 
-async def test_of_an_epoch_that_is_over_only_its_tombstones_stay(settings: EtcdSettings) -> None:
+async def test_cleared_epoch_keeps_only_init_and_seal(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
-    log, follower = await _log(client, settings.prefix, EPOCH, "a")
+    log, recorder = await _log(client, settings.prefix, EPOCH, "a")
     for n in range(1, 20):
         log.append(b"%d" % n, n)
     log.append(b"the next", 20, kind=KIND_SEAL)
-    await follower.count(20)
+    await recorder.wait_for(20)
     await log.stop()
 
     await clear(client, log.keys)

@@ -1,20 +1,25 @@
-"""An etcd that is restored in place keeps its cluster id, but is refused all the same."""
+"""Nodes refuse an etcd that was restored or emptied, even if it has kept its cluster id."""
 
 import asyncio
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.system.etcd.servers import EtcdServer
-from tests.system.etcd.world import Member, member, until
+from tests.support.etcd import EtcdServer
+from tests.support.waiting import wait_until
+from tests.system.etcd.nodes import diskless, running
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.interop.etcd import client as etcd_client
+from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost.errors import CorruptData
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost.errors import CorruptData, Invalid
 
 
 def settings_of(server: EtcdServer) -> EtcdSettings:
@@ -22,52 +27,52 @@ def settings_of(server: EtcdServer) -> EtcdSettings:
 
 
 async def accept_loss(settings: EtcdSettings) -> None:
-    config = NodeConfig(name="once", etcd=settings, accept_data_loss=True)
-    await (await open_node(config, on_fatal=print)).stop()
+    async with diskless(settings, "once", accept_data_loss=True):
+        pass
 
 
-async def test_restore_is_refused_by_a_node_that_remembers_nothing(
+async def test_newly_started_diskless_node_detects_a_restore(
     server: EtcdServer, tmp_path: Path
 ) -> None:
     settings, ids = settings_of(server), set[str]()
     for turn in range(2):  # The second backup is taken from an etcd that was itself restored.
-        async with member(settings) as a:
+        async with diskless(settings) as a:
             assert set(a.local()) == ({"o-0"} if turn else set())
             ids.add(a.node.cluster)
-            await a.register(turn)
+            await a.add(turn)
             server.ctl("snapshot", "save", str(tmp_path / "backup"))
-            await a.register(9)
+            await a.add(9)
         await asyncio.to_thread(server.restore, tmp_path / "backup")
 
         for evidence in ("Raft log has started over", "another node has detected"):
             with pytest.raises(CorruptData, match=f"{evidence}.*--accept-data-loss"):
-                async with member(settings):
+                async with diskless(settings):
                     pass
         await accept_loss(settings)
 
-    async with member(settings) as a:
+    async with diskless(settings) as a:
         assert set(a.local()) == {"o-0", "o-1"}
         assert len(ids | {a.node.cluster}) == 3
 
 
-async def test_rollback_of_the_files_stops_a_running_node_and_every_later_one(
+async def test_rollback_of_files_stops_running_and_later_nodes(
     server: EtcdServer, tmp_path: Path
 ) -> None:
     settings = settings_of(server)
-    async with member(settings) as a:
-        await a.register(1)
+    async with diskless(settings) as a:
+        await a.add(1)
         shutil.copytree(server.directory, tmp_path / "copy")
-        await a.register(2)
+        await a.add(2)
         server.kill()
         shutil.rmtree(server.directory)
         (tmp_path / "copy").rename(server.directory)
         await asyncio.to_thread(server.start)
 
-        await until(lambda: bool(a.failures))
-        assert "--accept-data-loss" in str(a.failures[0])
+        await wait_until(lambda: a.fatal_errors)
+        assert "--accept-data-loss" in str(a.fatal_errors[0])
 
     with pytest.raises(CorruptData, match="--accept-data-loss"):
-        async with member(settings, "b"):
+        async with diskless(settings, "b"):
             pass
 
 
@@ -78,58 +83,60 @@ async def test_running_node_logs_in_again_and_names_the_restore(
     """After a restore, etcd 3.4.23 blocks a call with an earlier token until its deadline."""
     server.ctl("user", "add", "root:top")
     server.ctl("user", "grant-role", "root", "root")
-    async with member(settings_of(server)) as a:
+    async with diskless(settings_of(server)) as a:
         for number in range(30):  # The restored etcd must not reach the token's Raft index.
-            await a.register(number)
+            await a.add(number)
     server.ctl("auth", "enable")
     server.login = ("--user=root:top",)
     settings = EtcdSettings(endpoints=(server.endpoint,), user="root", password="top")
-    async with member(settings) as a:
+    async with diskless(settings) as a:
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
-        await a.register(30)
+        await a.add(30)
         monkeypatch.setattr(etcd_client, "CALL_S", 0.2)
         await asyncio.to_thread(server.restore, tmp_path / "backup")
 
-        await until(lambda: bool(a.failures))
-        assert "restored from a backup" in str(a.failures[0])
+        await wait_until(lambda: a.fatal_errors)
+        assert "restored from a backup" in str(a.fatal_errors[0])
 
 
 async def test_ordinary_restart_of_etcd_is_not_taken_for_a_restore(server: EtcdServer) -> None:
-    async with member(settings_of(server)) as a:
-        await a.register(1)
+    async with diskless(settings_of(server)) as a:
+        await a.add(1)
         server.kill()
-        await until(lambda: "EtcdFailing" in {each.kind for each in a.node.problems.current()})
+        await wait_until(lambda: "EtcdFailing" in {each.kind for each in a.node.problems.current()})
         await asyncio.to_thread(server.start)
-        async with member(settings_of(server), "b") as b:
-            await b.register(2)
-            await until(lambda: len(a.local()) == 2 and not a.node.problems.current())
+        async with diskless(settings_of(server), "b") as b:
+            await b.add(2)
+            await wait_until(lambda: len(a.local()) == 2 and not a.node.problems.current())
 
-        assert (a.failures, a.node.cluster) == ([], b.node.cluster)
+        assert (a.fatal_errors, a.node.cluster) == ([], b.node.cluster)
 
 
 async def test_accepting_an_undetected_loss_changes_the_id_once(settings: EtcdSettings) -> None:
-    async with member(settings) as a:
+    async with diskless(settings) as a:
         await accept_loss(settings)
-        await until(lambda: bool(a.failures))
-        assert "Restart this node" in str(a.failures[0])
-    async with member(settings, "b") as b:
-        await until(lambda: b.part.node_leases.guard is not None)
+        await wait_until(lambda: a.fatal_errors)
+        assert "Restart this node" in str(a.fatal_errors[0])
+    async with diskless(settings, "b") as b:
+        await wait_until(lambda: b.epoch.node_leases.guard is not None)
         await accept_loss(settings)
 
-        assert await read_registry_id(b.part.client, b.part.keys) == b.node.cluster
+        assert await read_registry_id(b.epoch.client, b.epoch.keys) == b.node.cluster
         assert b.node.cluster != a.node.cluster
 
 
 async def test_client_that_has_seen_a_later_revision_raises_a_warning(
     settings: EtcdSettings,
 ) -> None:
-    async with member(settings) as a, member(settings, "b") as b:
+    async with diskless(settings) as a, diskless(settings, "b") as b:
         rollback = a.registry.rollback
-        rollback.note_client_revision(await b.register(1))
-        await until(lambda: not a.node.problems.current() and not rollback.unconfirmed)
+        rollback.note_client_revision(await b.add(1))
+        await wait_until(lambda: not a.node.problems.current() and not rollback.unconfirmed)
 
         rollback.note_client_revision(100)
-        await until(lambda: [each.subject for each in a.node.problems.current()] == ["rollback"])
+        await wait_until(
+            lambda: [each.subject for each in a.node.problems.current()] == ["rollback"]
+        )
         assert a.node.is_ready()[0]
 
 
@@ -137,41 +144,58 @@ async def test_member_with_a_disk_refuses_a_restore_and_recovers_the_lost_write(
     server: EtcdServer, tmp_path: Path
 ) -> None:
     config = NodeConfig(name="a", data_dir=str(tmp_path / "a"))
-    failures: list[BaseException] = []
-    node = await open_node(config, on_fatal=failures.append)
-    a, old_id = Member(node, failures), node.cluster
-    await a.registry.cluster(
-        ClusterRequest("switch", engine="etcd", settings={"endpoints": server.endpoint})
-    )
-    await a.register(1)
-    server.ctl("snapshot", "save", str(tmp_path / "backup"))
-    await a.register(2)
-    await node.stop()
+    async with running(config) as a:
+        await a.registry.cluster(
+            ClusterRequest("switch", engine="etcd", settings={"endpoints": server.endpoint})
+        )
+        await a.add(1)
+        server.ctl("snapshot", "save", str(tmp_path / "backup"))
+        await a.add(2)
     await asyncio.to_thread(server.restore, tmp_path / "backup")
 
-    node = await open_node(config, on_fatal=failures.append)
-    await until(lambda: bool(failures))
-    await node.stop()
-    assert "waypost cluster recover" in str(failures[0])
+    async with running(config) as restarted:
+        await wait_until(lambda: restarted.fatal_errors)
+    assert "waypost cluster recover" in str(restarted.fatal_errors[0])
 
     force(plan([tmp_path / "a"]))
-    a = Member(await open_node(config, on_fatal=failures.append), failures)
-    await until(lambda: len(a.local()) == 2)
-    await a.node.stop()
-    assert a.node.cluster != old_id
+    async with running(config) as recovered:
+        await wait_until(lambda: len(recovered.local()) == 2)
+    assert recovered.node.cluster != a.node.cluster
 
 
-async def test_emptied_etcd_is_named_by_a_running_node_and_by_the_next_one(
+async def test_open_node_reports_an_emptied_etcd_and_starts_over(
     etcd: EtcdServer, settings: EtcdSettings, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with member(settings) as a:
-        await a.register(1)
+    async with diskless(settings) as a:
+        await a.add(1)
         etcd.ctl("del", "--prefix", settings.prefix)
 
-        await until(lambda: bool(a.failures))
-        assert "etcd has lost its data" in str(a.failures[0])
+        await wait_until(lambda: a.fatal_errors)
+        assert "etcd has lost its data" in str(a.fatal_errors[0])
 
     for is_new in (True, False):
         caplog.clear()
-        async with member(settings):
-            assert ("Creating a new, empty registry" in caplog.text) == is_new
+        async with diskless(settings):
+            assert ("Created a new, empty registry" in caplog.text) == is_new
+
+
+@pytest.mark.parametrize("is_partial", [False, True])
+async def test_node_with_a_secret_does_not_replace_a_lost_registry(
+    etcd: EtcdServer, settings: EtcdSettings, tmp_path: Path, is_partial: bool
+) -> None:
+    secret = tmp_path / "secret"
+    secret.write_text(generate_cluster_secret())
+    with closing(EtcdClient(settings)) as client:
+        assert await create_registry(client, settings.prefix)
+    async with diskless(settings, secret_file=str(secret)) as a:
+        await a.add(1)
+        deleted = a.epoch.keys.prefix if is_partial else settings.prefix
+        etcd.ctl("del", "--prefix", f"{deleted}/")
+
+        await wait_until(lambda: a.fatal_errors)
+        assert "waypost cluster init" in str(a.fatal_errors[0])
+
+    with pytest.raises(CorruptData if is_partial else Invalid, match="waypost cluster init"):
+        async with diskless(settings, secret_file=str(secret)):
+            pass
+    assert b"/init" not in etcd.ctl("get", "--prefix", "--keys-only", f"{settings.prefix}/")

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,16 +9,17 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.support.certificates import Certificates
+from tests.support.etcd import EtcdServer
 from tests.support.secured import allow, connection_string_for
+from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
-from tests.system.etcd.servers import EtcdServer
-from tests.unit.server.cluster.nodes import scenario
+from tests.system.etcd.nodes import diskless, running
 from waypost._client.admin import read_status
 from waypost._client.backoff import Backoff
 from waypost._protocol.wire import ClusterRequest
-from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.config import ServerConfig
+from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd import rpc
@@ -27,37 +27,6 @@ from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import CutOff, Invalid, TimedOut, Unauthenticated
-
-
-class Certificates:
-    """An authority, a server's and a client's certificate."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        directory.mkdir()
-        self._openssl("req", "-x509", *_NEW, "ca.key", "-out", "ca.crt", "-subj", "/CN=test ca")
-        for name in ("server", "client"):
-            self._openssl(
-                "req", *_NEW, f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}"
-            )
-            (directory / "names").write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
-            signed = ("-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "2")
-            self._openssl(
-                "x509", "-req", "-in", f"{name}.csr", "-out", f"{name}.crt", *signed,
-                "-extfile", "names",
-            )  # fmt: skip
-
-    def path(self, name: str) -> str:
-        return str(self.directory / name)
-
-    def _openssl(self, *arguments: str) -> None:
-        done = subprocess.run(
-            ["openssl", *arguments], cwd=self.directory, capture_output=True, check=False
-        )
-        assert done.returncode == 0, done.stderr
-
-
-_NEW = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout")
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +50,7 @@ def secure(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_a_certificate_that_etcd_trusts_gets_in(
+async def test_trusted_client_certificate_is_accepted(
     secure: str, certificates: Certificates, host: str
 ) -> None:
     settings = EtcdSettings(
@@ -94,10 +63,10 @@ async def test_a_certificate_that_etcd_trusts_gets_in(
 
     async with writer(settings) as a:
         await a.append(b"1", 1)
-        assert a.follower.request_ids == [1]
+        assert a.recorder.request_ids == [1]
 
 
-async def test_without_a_certificate_or_tls_nobody_gets_in(
+async def test_client_without_a_certificate_or_tls_is_rejected(
     secure: str, certificates: Certificates
 ) -> None:
     without = EtcdSettings(endpoints=(secure,), ca=certificates.path("ca.crt"))
@@ -111,7 +80,7 @@ async def test_without_a_certificate_or_tls_nobody_gets_in(
         client.close()
 
 
-async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
+async def test_secured_registry_does_not_move_to_an_open_etcd(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     files = [
@@ -120,15 +89,15 @@ async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_writ
     ]
     etcd = EtcdServer(tmp_path, "m0", *files, scheme="https").start()
 
+    access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
+    config = NodeConfig(name="a", data_dir=str(tmp_path / "a"), must_be_secured=True, etcd=access)
     try:
-        async with scenario(tmp_path) as world:
+        async with running(config) as a:
 
             async def switch(**settings: str) -> str:
                 request = ClusterRequest("switch", engine="etcd", settings=settings)
-                return (await world.up["a"].registry.cluster(request)).engine
+                return (await a.registry.cluster(request)).engine
 
-            access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
-            await world.start("a", must_be_secured=True, etcd=access)
             with pytest.raises(Invalid, match="does not use TLS"):
                 await switch(endpoints=etcd.endpoint.replace("https", "http"))
             with pytest.raises(Invalid, match="accepts writes without credentials"):
@@ -138,30 +107,27 @@ async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_writ
         etcd.stop()
 
 
-async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
+async def test_diskless_nodes_are_secured_by_the_secret_file(
     secure: str, certificates: Certificates, tmp_path: Path
 ) -> None:
     ca, cert, key = map(certificates.path, ("ca.crt", "client.crt", "client.key"))
     etcd = EtcdSettings(endpoints=(secure,), prefix="/secured", ca=ca, cert=cert, key=key)
     (tmp_path / "secret").write_text(generate_cluster_secret())
+    options = {"secret_file": str(tmp_path / "secret"), "must_be_secured": True}
+    with closing(EtcdClient(etcd)) as client:
+        await create_registry(client, etcd.prefix)
 
-    async with scenario(tmp_path) as world:
-        for name in "ab":
-            config = NodeConfig(
-                name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
-            )
-            node = Server(ServerConfig(node=config, native_port=0, http_port=None))
-            await node.start()
-            world.up[name] = node
-        token = await allow(world.up["a"], "orders")
-        await node.node.barrier()
+    async with diskless(etcd, "a", **options) as a, diskless(etcd, "b", **options) as b:
+        token = await allow(a, "orders")
+        await b.node.barrier()
 
-        assert (await read_status(connection_string_for(node, token)))[0].mode == "enforced"
+        assert (await read_status(connection_string_for(b, token)))[0].mode == "enforced"
         with pytest.raises(Unauthenticated):
-            await read_status(node.native_address)
+            await read_status(b.native_address)
+        await wait_until(lambda: b.registry.status().builds.keys() == {"a", "b"})
 
 
-def test_files_that_cannot_be_are_told_by_name() -> None:
+def test_invalid_connection_settings_are_rejected() -> None:
     with pytest.raises(Invalid, match=re.escape("/nowhere/ca.crt")):
         EtcdClient(EtcdSettings(endpoints=("https://h:1",), ca="/nowhere/ca.crt"))
     with pytest.raises(Invalid, match="must be specified together"):
@@ -190,10 +156,10 @@ def _user(server: EtcdServer, prefix: str = "/mine", password: str = "secret") -
     )
 
 
-async def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) -> None:
+async def test_user_needs_access_only_to_the_prefix(guarded: EtcdServer) -> None:
     async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
         await a.append(b"1", 1)
-        await b.follower.count(1)
+        await b.recorder.wait_for(1)
 
 
 async def test_write_is_retryable_while_etcd_rejects_the_credentials(guarded: EtcdServer) -> None:
@@ -204,21 +170,21 @@ async def test_write_is_retryable_while_etcd_rejects_the_credentials(guarded: Et
         finally:
             guarded.ctl("--user=root:top", "user", "grant-role", "waypost", "registry")
 
-        assert isinstance(a.follower.refusals[1], CutOff)
-        assert "rejected the credentials" in str(a.follower.refusals[1])
+        assert isinstance(a.recorder.refusals[1], CutOff)
+        assert "rejected the credentials" in str(a.recorder.refusals[1])
 
 
-async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:
+async def test_client_logs_in_again_after_etcd_restarts(guarded: EtcdServer) -> None:
     async with writer(_user(guarded, "/mine/again")) as a:
         await a.append(b"1", 1)
-        guarded.kill()  # tokens are in its memory alone
+        guarded.kill()  # etcd keeps its tokens only in memory.
         guarded.start(wait=False)
         await a.append(b"2", 2)
-        while 2 in a.follower.refusals and b"3" not in a.follower.payloads:
+        while 2 in a.recorder.refusals and b"3" not in a.recorder.payloads:
             await a.append(b"3", 3)
 
-        assert a.follower.payloads[-1] in (b"2", b"3")
-        assert a.follower.end is None
+        assert a.recorder.payloads[-1] in (b"2", b"3")
+        assert a.recorder.end is None
 
 
 def _logins(server: EtcdServer) -> int:
@@ -248,12 +214,12 @@ async def test_client_logs_in_again_after_a_timeout(
         before = _logins(guarded)
         with monkeypatch.context() as patch:
             patch.setattr(etcd_client, "CALL_S_MAX", 0.05)
-            guarded.pause_process()
+            guarded.pause()
             try:
                 with pytest.raises(TimedOut):
                     await client.txn([], [rpc.get(b"/mine/x")])
             finally:
-                guarded.go_on()
+                guarded.resume()
 
         await client.range(request)
 
@@ -275,7 +241,8 @@ async def test_rejected_logins_back_off(
         with pytest.raises(Invalid, match="authentication failed"):
             await client.range(request)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(client.range(request), 0.5)
+            async with asyncio.timeout(0.5):  # The next login is ten minutes away.
+                await client.range(request)
     await asyncio.sleep(0)  # Let the canceled login finish.
 
     assert _logins(guarded) == before + 1
@@ -291,28 +258,28 @@ async def test_timeout_grows_until_a_slow_etcd_can_respond(
         assert not (await client.range(rpc.range_request(b"/mine/x"))).kvs
 
 
-async def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:
+async def test_wrong_credentials_and_permissions_are_reported(guarded: EtcdServer) -> None:
     wrong = _user(guarded, password="guess")
     elsewhere = _user(guarded, prefix="/other")
-    nobody = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/mine")
+    anonymous = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/mine")
 
     for settings, why in (
         (wrong, "authentication failed"),
         (elsewhere, "permission denied"),
-        (nobody, "user name is empty"),
+        (anonymous, "user name is empty"),
     ):
         with pytest.raises(Invalid, match=why):
             async with writer(settings):
                 pass
 
 
-async def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
+async def test_preflight_lists_every_failed_check(guarded: EtcdServer) -> None:
     client = EtcdClient(_user(guarded))
-    here = await preflight(client, "/mine")
+    allowed = await preflight(client, "/mine")
     elsewhere = await preflight(client, "/other", state_bytes=1 << 30)
     client.close()
 
-    assert here == []
+    assert allowed == []
     reported = " | ".join(elsewhere)
     for what in ("transaction check failed", "permission denied", "exceeds the default quota"):
         assert what in reported, reported

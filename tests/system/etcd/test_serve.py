@@ -1,92 +1,65 @@
-"""Tests for ``waypost serve --etcd``, using real processes."""
+"""Tests for ``waypost serve --etcd`` and ``waypost cluster init``, using real processes."""
 
-import contextlib
-import json
-import signal
-import subprocess
-import sys
-from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import waypost
-from tests.system.etcd.servers import EtcdServer
-
-
-@contextlib.contextmanager
-def serving(etcd: EtcdServer, name: str, *more: str) -> Iterator[tuple[dict[str, str], int]]:
-    process = subprocess.Popen(
-        [
-            *(sys.executable, "-m", "waypost", "serve", "--name", name, "--etcd", etcd.endpoint),
-            *(
-                "--etcd-prefix",
-                "/serve",
-                "--port",
-                "0",
-                "--http-port",
-                "0",
-                "--dns-port",
-                "0",
-                *more,
-            ),
-        ],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    )
-    assert process.stdout is not None
-    try:
-        yield json.loads(process.stdout.readline()), process.pid
-    finally:
-        process.send_signal(signal.SIGTERM)
-        process.wait(20)
-        process.stdout.close()
+from tests.support.etcd import EtcdServer
+from tests.support.processes import FREE_PORTS, Cli, NodeProcess
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 
 def test_instance_registered_at_one_process_resolves_at_the_others(etcd: EtcdServer) -> None:
-    with serving(etcd, "a") as (a, _), serving(etcd, "b") as (b, _):
-        assert (a["engine"], a["durable"], a["data_dir"]) == ("etcd", True, "")
-        assert a["cluster"] == b["cluster"]
-        with waypost.connect(a["native"], cache_dir=None) as one:
-            one.register("orders", id="o-1", host="127.0.0.1", port=1, ttl=0)
-        with waypost.connect(b["native"], cache_dir=None) as other:
-            (instance,) = other.resolve("orders", consistency="linearizable").instances
-    with serving(etcd, "a") as (again, _), waypost.connect(again["native"], cache_dir=None) as one:
-        (retained,) = one.resolve("orders").instances
+    options = "--etcd", etcd.endpoint, "--etcd-prefix", "/serve"
+    with NodeProcess(*options, name="a") as a, NodeProcess(*options, name="b") as b:
+        assert (a.ready["engine"], a.ready["durable"], a.ready["data_dir"]) == ("etcd", True, "")
+        assert a.ready["cluster"] == b.ready["cluster"]
+        with waypost.connect(a.address, cache_dir=None) as provider:
+            provider.register("orders", id="o-1", host="127.0.0.1", port=1, ttl=0)
+        with waypost.connect(b.address, cache_dir=None) as consumer:
+            (instance,) = consumer.resolve("orders", consistency="linearizable").instances
+    with a, waypost.connect(a.address, cache_dir=None) as consumer:
+        (retained,) = consumer.resolve("orders").instances
 
     assert instance.id == retained.id == "o-1"
 
 
+def test_node_with_a_secret_starts_only_after_cluster_init(
+    etcd: EtcdServer, tmp_path: Path
+) -> None:
+    cli, secret = Cli(tmp_path), tmp_path / "secret"
+    secret.write_text(generate_cluster_secret())
+    where = "--etcd", etcd.endpoint, "--etcd-prefix", "/init"
+    options = "--name", "a", "--secret-file", str(secret), *where
+
+    refused = cli.spawn("serve", *FREE_PORTS, *options)
+    assert refused.code == 64
+    assert "waypost cluster init" in refused.err
+
+    assert cli.run("cluster", "init", *where).json == {"prefix": "/init", "created": True}
+    with NodeProcess(*options) as node:
+        cluster_id = node.ready["cluster"]
+    assert "already exists" in cli.show("cluster", "init", *where).out
+    with node:
+        assert node.ready["cluster"] == cluster_id
+
+
 @pytest.mark.parametrize(
-    ("arguments", "why"),
+    ("command", "why"),
     [
-        (["--etcd", "http://127.0.0.1:1"], "Add --name"),
-        (["--name", "a", "--etcd", "http://127.0.0.1:1", "--memory"], "Remove --data-dir"),
-        (["--name", "a", "--etcd", "127.0.0.1:1"], "Use http://host:port"),
-        (["--name", "a", "--etcd-user", "x"], "require --etcd URL"),
-        (["--name", "a", "--etcd", "http://h:1", "--etcd-user", "x"], "--etcd-password-file"),
+        ("serve --etcd http://127.0.0.1:1", "Add --name"),
+        ("serve --name a --etcd http://127.0.0.1:1 --memory", "Remove --data-dir"),
+        ("serve --name a --etcd 127.0.0.1:1", "Use http://host:port"),
+        ("serve --name a --etcd-user x", "require --etcd URL"),
+        ("serve --name a --etcd http://h:1 --etcd-user x", "--etcd-password-file"),
+        ("cluster init", "Add --etcd URL"),
     ],
 )
-def test_a_command_line_that_cannot_be_is_refused(arguments: list[str], why: str) -> None:
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "waypost",
-            "serve",
-            "--port",
-            "0",
-            "--http-port",
-            "0",
-            "--dns-port",
-            "0",
-            *arguments,
-        ],
-        capture_output=True,
-        check=False,
-        text=True,
-        timeout=30,
-    )
+def test_invalid_etcd_options_are_rejected(command: str, why: str, tmp_path: Path) -> None:
+    ports = FREE_PORTS if command.startswith("serve") else ()
 
-    assert done.returncode == 64
-    assert why in done.stderr
+    result = Cli(tmp_path).spawn(*command.split(), *ports)
+
+    assert result.code == 64
+    assert why in result.err

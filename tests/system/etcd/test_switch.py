@@ -1,255 +1,307 @@
 """Tests for switching a cluster from local disks to etcd and back, with node failures."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from tests.system.cluster.test_peer_nodes import World, has, register, scenario
-from tests.system.etcd.servers import EtcdServer
-from tests.unit.integrations.replicas import until
-from waypost._protocol.wire import ClusterRequest, ClusterState
-from waypost._server.app import Server
+from tests.support.clusters import Cluster
+from tests.support.etcd import EtcdServer, etcd_epoch
+from tests.support.nodes import LocalServer
+from tests.support.ports import free_ports
+from tests.support.waiting import wait_until
+from tests.system.etcd.nodes import diskless
+from waypost._protocol.commands import Register, encode_part
+from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
-from waypost._server.config import ServerConfig
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost.errors import Invalid, Unavailable
+from waypost._server.transport import peer_frames
+from waypost.errors import Invalid, Rejected, Unavailable
+from waypost.model import Instance
 
 
-async def switch(node: Server, engine: str, settings: EtcdSettings) -> ClusterState:
-    reported = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
-    request = ClusterRequest("switch", engine=engine, settings=reported if engine == "etcd" else {})
-    async with asyncio.timeout(15):
-        while True:
-            try:
-                state = await node.registry.cluster(request)
-            except Unavailable:  # leadership moves on a slow machine
-                await asyncio.sleep(0.05)
-            else:
-                assert state.engine == engine
-                return state
+@pytest.fixture
+def engine() -> str:
+    return "raft"
 
 
-async def is_there(world: World, *instances: str) -> None:
-    """Every node has all of them, and all are at one revision."""
-    for node in world.nodes.values():
-        await node.node.barrier()
-        assert all(has(node, each) for each in instances)
-    await world.until(lambda: len({node.node.revision for node in world.nodes.values()}) == 1)
+@pytest.fixture
+async def cluster(tmp_path: Path, engine: str) -> AsyncIterator[Cluster]:
+    async with Cluster(tmp_path, engine=engine) as cluster:
+        await cluster.start()
+        yield cluster
 
 
-async def down(world: World, name: str) -> Server:
-    """Stop a node; returns it as it is to be started again."""
-    node = world.nodes.pop(name)
-    await node.stop()
-    port = int(node.native_address.rsplit(":", 1)[1])
-    return Server(ServerConfig(node=node.config.node, native_port=port, http_port=None))
+async def follower_of(cluster: Cluster) -> str:
+    leader = await cluster.leader()
+    return next(name for name in cluster.up if name != leader)
 
 
-async def up(world: World, name: str, node: Server) -> None:
-    world.nodes[name] = node
-    await node.start()
+async def switch(server: LocalServer, engine: str, settings: EtcdSettings) -> None:
+    where = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
+    request = ClusterRequest("switch", engine=engine, settings=where if engine == "etcd" else {})
+
+    async def attempt() -> bool:
+        with suppress(Unavailable):  # The leader may change on a busy machine.
+            return (await server.registry.cluster(request)).engine == engine
+        return False
+
+    await wait_until(attempt, f"the engine is {engine}")
 
 
-def at_epoch(node: Server, number: int, engine: str) -> bool:
-    status = node.registry.status()
-    return (status.epoch, status.engine, status.writable) == (number, engine, True)
+def has(server: LocalServer, instance_id: str) -> bool:
+    return instance_id in (server.node.catalog.service("orders") or ())
+
+
+async def register(cluster: Cluster, name: str, instance_id: str) -> int:
+    """Register an instance through a node, and return the revision of the write."""
+    await cluster.register(name, instance_id)
+    return cluster.up[name].registry.unfiltered.record("orders", instance_id).revision
+
+
+async def assert_all_have(cluster: Cluster, *instance_ids: str) -> None:
+    """Check that every running node has these instances, and that all reach one revision."""
+    for server in cluster.up.values():
+        await server.node.barrier()
+        assert all(has(server, each) for each in instance_ids)
+    await wait_until(lambda: len({server.node.revision for server in cluster.up.values()}) == 1)
+
+
+def is_writable_in(server: LocalServer, epoch: int, engine: str) -> bool:
+    status = server.registry.status()
+    return (status.epoch, status.engine, status.writable) == (epoch, engine, True)
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-async def test_revisions_go_on_into_etcd_and_back(
-    tmp_path: Path, settings: EtcdSettings, etcd: EtcdServer, engine: str
+async def test_revisions_continue_into_etcd_and_back(
+    cluster: Cluster, settings: EtcdSettings, etcd: EtcdServer, engine: str
 ) -> None:
-    async with scenario(tmp_path, engine) as world:
-        follower = await world.follower()
-        revisions = [await register(follower, "before")]
-        await switch(follower, "etcd", settings)
-        revisions += [await register(node, f"in-{n}") for n, node in world.nodes.items()]
-        for node in world.nodes.values():
-            assert node.registry.status().role == "member"
-        await is_there(world, "before", "in-a", "in-b", "in-c")
-        await switch(follower, engine, settings)
-        revisions += [await register(node, f"after-{n}") for n, node in world.nodes.items()]
-        await is_there(world, "before", "in-a", "after-a", "after-b", "after-c")
+    follower = await follower_of(cluster)
+    revisions = [await register(cluster, follower, "before")]
+    await switch(cluster.up[follower], "etcd", settings)
+    revisions += [await register(cluster, name, f"in-{name}") for name in cluster.up]
+    assert {server.registry.status().role for server in cluster.up.values()} == {"member"}
+    await assert_all_have(cluster, "before", "in-a", "in-b", "in-c")
+    await switch(cluster.up[follower], engine, settings)
+    revisions += [await register(cluster, name, f"after-{name}") for name in cluster.up]
+    await assert_all_have(cluster, "before", "in-a", "after-a", "after-b", "after-c")
 
-        assert revisions == sorted(set(revisions))
-        # Beside them stand two Seals, what opens each epoch, and no-ops of elections: few.
-        assert revisions[-1] - revisions[0] < 30
-        prefix = settings.prefix + "/"
+    assert revisions == sorted(set(revisions))
+    # The only other entries are two Seals, and one for each epoch and election.
+    assert revisions[-1] - revisions[0] < 30
 
-        left: list[bytes] = []
-        for _ in range(100):
-            await asyncio.sleep(0.1)
-            reported = await asyncio.to_thread(etcd.ctl, "get", "--prefix", prefix, "--keys-only")
-            left = [key.rsplit(b"/", 1)[1] for key in reported.split()]
-            if len(left) == 3:
-                break
-        assert sorted(left) == [b"current", b"init", b"seal"], reported
+    async def has_only_markers() -> bool:
+        arguments = "get", "--prefix", f"{settings.prefix}/", "--keys-only"
+        keys = (await asyncio.to_thread(etcd.ctl, *arguments)).split()
+        return sorted(key.rsplit(b"/", 1)[1] for key in keys) == [b"current", b"init", b"seal"]
+
+    await wait_until(has_only_markers)
+
+
+async def test_diskless_node_is_a_member_until_the_cluster_leaves_etcd(
+    cluster: Cluster, settings: EtcdSettings
+) -> None:
+    a = cluster.up["a"]
+    await switch(a, "etcd", settings)
+    await cluster.register("a", "before")
+    async with diskless(settings, "d") as d:
+        servers = [*cluster.up.values(), d]
+        await wait_until(
+            lambda: all(each.registry.status().builds.keys() == {*"abcd"} for each in servers)
+        )
+        await wait_until(
+            lambda: all(each.registry.status().members == [*"abcd"] for each in servers)
+        )
+        assert {each.node.cluster for each in servers} == {a.node.cluster}
+        assert has(d, "before")
+        write = encode_part([Register(Instance("orders", "forwarded", "127.1.0.1", 80))])
+        forward = peer_frames.encode(peer_frames.Forward(1, [write], []))
+        links, member = d.node.peers.peers, a.node.peers.peers.me.nid
+        await wait_until(lambda: links.send(member, peer_frames.FORWARD, forward))
+        await d.node.peers.all_seen("orders", d.node.revision, 60_000)  # This is a round trip.
+        await cluster.register("a", "later")
+        assert not has(a, "forwarded"), "a member accepted a log frame from a diskless node"
+        with pytest.raises(Invalid, match="No node named 'd' is following"):
+            await cluster.request("add", "d")
+        with pytest.raises(Rejected, match="cannot change the members or the engine"):
+            await d.registry.cluster(ClusterRequest("switch", engine="raft"))
+
+        await switch(a, "raft", settings)
+
+        await wait_until(lambda: d.fatal_errors)
+        assert "switched to a new log" in str(d.fatal_errors[0])
+    await wait_until(
+        lambda: all(each.node.engine.status.members == (*"abc",) for each in cluster.up.values())
+    )
+    await cluster.assert_has("b", "before")
 
 
 @pytest.mark.parametrize("name", ["", "b"])
-async def test_in_etcd_leadership_cannot_be_handed_over(
-    tmp_path: Path, settings: EtcdSettings, name: str
+async def test_leadership_transfer_is_rejected_on_etcd(
+    cluster: Cluster, settings: EtcdSettings, name: str
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        with pytest.raises(Invalid, match="etcd engine has no leader to transfer"):
-            await world.nodes["a"].registry.cluster(ClusterRequest("transfer", name))
+    await switch(cluster.up["a"], "etcd", settings)
+    with pytest.raises(Invalid, match="etcd engine has no leader to transfer"):
+        await cluster.request("transfer", name)
 
 
-async def test_a_node_that_is_started_anew_goes_on_in_etcd(
-    tmp_path: Path, settings: EtcdSettings
+async def test_restarted_member_continues_on_etcd(cluster: Cluster, settings: EtcdSettings) -> None:
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.register("b", "before")
+    await assert_all_have(cluster, "before")
+    await cluster.stop("b")
+    await cluster.register("c", "meanwhile")
+    await cluster.launch("b")
+    await wait_until(lambda: is_writable_in(cluster.up["b"], 2, "etcd"))
+    await cluster.register("b", "after")
+    await assert_all_have(cluster, "before", "meanwhile", "after")
+
+
+async def test_restarted_cluster_continues_on_etcd(
+    cluster: Cluster, settings: EtcdSettings
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        await register(world.nodes["b"], "before")
-        await is_there(world, "before")
-        node = await down(world, "b")
-        await register(world.nodes["c"], "meanwhile")
-        await up(world, "b", node)
-        await world.until(lambda: at_epoch(node, 2, "etcd"))
-        await register(node, "after")
-        await is_there(world, "before", "meanwhile", "after")
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.register("b", "before")
+    await cluster.stop()
+    await cluster.launch()
+    await cluster.register("c", "after")
+    await assert_all_have(cluster, "before", "after")
+    await switch(cluster.up["b"], "raft", settings)
+    await assert_all_have(cluster, "before", "after")
 
 
-async def test_all_nodes_are_started_anew_and_go_on_in_etcd(
-    tmp_path: Path, settings: EtcdSettings
-) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        await register(world.nodes["b"], "before")
-        nodes = {name: await down(world, name) for name in list(world.nodes)}
-        await asyncio.gather(*(up(world, name, node) for name, node in nodes.items()))
-        await register(world.nodes["c"], "after")
-        await is_there(world, "before", "after")
-        await switch(world.nodes["b"], "raft", settings)
-        await is_there(world, "before", "after")
+async def test_members_store_their_new_addresses(cluster: Cluster, settings: EtcdSettings) -> None:
+    await cluster.register("a", "before")
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.stop()
+
+    moved = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    cluster.addresses |= zip("abc", moved, strict=True)
+    await cluster.launch()
+
+    await cluster.wait_for_status(
+        lambda state: [each.address for each in state.members] == moved, "the members have moved"
+    )
+    await cluster.assert_has("c", "before")
 
 
 async def test_node_that_stops_while_it_leaves_etcd_ends_its_lease(
-    tmp_path: Path, settings: EtcdSettings
+    cluster: Cluster, settings: EtcdSettings
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        logs = world.nodes["a"].node.engine._external_logs
-        leases = logs.present.node_leases
-        await until(lambda: leases.tasks)
+    await switch(cluster.up["a"], "etcd", settings)
+    logs = cluster.up["a"].node.engine._external_logs
+    leases = logs.present.node_leases
+    await wait_until(lambda: leases.tasks)
 
-        logs._leave()
-        await logs.stop()
+    logs._leave()
+    await logs.stop()
 
-        assert all(task.done() for task in leases.tasks)
+    assert all(task.done() for task in leases.tasks)
 
 
-@pytest.mark.parametrize("comes_back_in", ["etcd", "raft"])
-async def test_a_node_that_was_down_comes_back_into_whatever_is(
-    tmp_path: Path, settings: EtcdSettings, comes_back_in: str
+@pytest.mark.parametrize(("last_engine", "epoch"), [("etcd", 2), ("raft", 3)])
+async def test_member_that_missed_a_switch_joins_the_current_epoch(
+    cluster: Cluster, settings: EtcdSettings, last_engine: str, epoch: int
 ) -> None:
-    async with scenario(tmp_path) as world:
-        follower = await world.follower()
-        name = follower.node.name
-        node = await down(world, name)
-        other = await world.leader()
-        await switch(other, "etcd", settings)
-        await register(other, "in-etcd")
-        number = 2
-        if comes_back_in == "raft":
-            await switch(other, "raft", settings)
-            await register(other, "in-raft")
-            number = 3
-        await up(world, name, node)
-        await world.until(lambda: at_epoch(node, number, comes_back_in))
-        await register(node, "by-itself")
-        await is_there(world, "in-etcd", "by-itself")
+    absent = await follower_of(cluster)
+    await cluster.stop(absent)
+    leader = await cluster.leader()
+    await switch(cluster.up[leader], "etcd", settings)
+    await cluster.register(leader, "in-etcd")
+    await switch(cluster.up[leader], last_engine, settings)
+    await cluster.register(leader, "last")
+
+    await cluster.launch(absent)
+
+    await wait_until(lambda: is_writable_in(cluster.up[absent], epoch, last_engine))
+    await cluster.register(absent, "own")
+    await assert_all_have(cluster, "in-etcd", "last", "own")
 
 
-async def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
-    tmp_path: Path, settings: EtcdSettings
+async def test_member_that_missed_deleted_entries_loads_the_snapshot(
+    cluster: Cluster, settings: EtcdSettings
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        await register(world.nodes["a"], "before")
-        await is_there(world, "before")
-        node = await down(world, "b")
-        for n in range(5):
-            await register(world.nodes["a"], f"missed-{n}")
-        part = world.nodes["a"].node.engine._external
-        await part.expirer.snapshot()
-        assert part.log.snapshot is not None
-        await register(world.nodes["c"], "after-it")
-        await up(world, "b", node)
-        await world.until(lambda: at_epoch(node, 2, "etcd"))
-        await is_there(world, "before", "missed-4", "after-it")
-        # Its copy of the log is that of the others: raft goes on from it.
-        await switch(node, "raft", settings)
-        await register(world.nodes["c"], "in-raft")
-        await is_there(world, "in-raft")
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.register("a", "before")
+    await assert_all_have(cluster, "before")
+    await cluster.stop("b")
+    for n in range(5):
+        await cluster.register("a", f"missed-{n}")
+    epoch = etcd_epoch(cluster.up["a"].node)
+    await epoch.expirer.snapshot()
+    assert epoch.log.snapshot is not None
+    await cluster.register("c", "after-snapshot")
+
+    await cluster.launch("b")
+
+    await wait_until(lambda: is_writable_in(cluster.up["b"], 2, "etcd"))
+    await assert_all_have(cluster, "before", "missed-4", "after-snapshot")
+    # Raft can continue only if the node's copy of the log matches the other copies.
+    await switch(cluster.up["b"], "raft", settings)
+    await cluster.register("c", "in-raft")
+    await assert_all_have(cluster, "in-raft")
 
 
-async def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
-    tmp_path: Path, settings: EtcdSettings
+async def test_another_member_creates_the_log_if_the_first_leader_fails(
+    cluster: Cluster, settings: EtcdSettings
 ) -> None:
-    async with scenario(tmp_path) as world:
-        leader = await world.leader()
-        await register(leader, "before")
-        # It seals, and comes no further.
-        leader.node.engine._external_logs._engine = None
-        change = asyncio.create_task(switch(leader, "etcd", settings))
-        others = [node for node in world.nodes.values() if node is not leader]
-        await world.until(lambda: all(n.registry.status().engine == "etcd" for n in others))
-        change.cancel()
-        await world.until(lambda: all(at_epoch(node, 2, "etcd") for node in others))
-        await register(others[0], "without-it")
-        assert has(others[0], "before")
+    await cluster.register("a", "before")
+    leader = cluster.up[await cluster.leader()]
+    # The leader seals the epoch, but never connects to etcd.
+    leader.node.engine._external_logs._engine = None
+    change = asyncio.create_task(switch(leader, "etcd", settings))
+    others = [server for server in cluster.up.values() if server is not leader]
+    await wait_until(lambda: all(each.registry.status().engine == "etcd" for each in others))
+    change.cancel()
+
+    await wait_until(lambda: all(is_writable_in(each, 2, "etcd") for each in others))
+    await cluster.assert_has(others[0].node.name, "before")
 
 
-async def test_if_etcd_is_lost_for_good_the_nodes_go_on_from_their_copies(
-    tmp_path: Path, settings: EtcdSettings
+async def test_cluster_recovers_from_its_copies_after_losing_etcd(
+    cluster: Cluster, settings: EtcdSettings
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        await register(world.nodes["b"], "precious")
-        await is_there(world, "precious")
-        nodes = {name: await down(world, name) for name in list(world.nodes)}
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.register("b", "before")
+    await assert_all_have(cluster, "before")
+    await cluster.stop()
 
-        recovery = plan([tmp_path / name for name in nodes])
-        assert (recovery.epoch.engine, recovery.epoch.settings) == ("raft", {})
-        assert recovery.is_needed
-        force(recovery)
-        taken = [each.name for each in recovery.survivors if each.is_taken]
-        assert taken == ["a", "b", "c"]
-        await asyncio.gather(*(up(world, name, nodes[name]) for name in taken))
-        await world.leader()
-        await register(world.nodes["c"], "after")
-        await is_there(world, "precious", "after")
+    recovery = plan([cluster.directory / name for name in "abc"])
+    assert (recovery.epoch.engine, recovery.epoch.settings) == ("raft", {})
+    assert recovery.is_needed
+    force(recovery)
+
+    assert [each.name for each in recovery.survivors if each.is_taken] == ["a", "b", "c"]
+    await cluster.start()
+    await cluster.register("c", "after")
+    await assert_all_have(cluster, "before", "after")
 
 
-async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed(
-    tmp_path: Path,
-) -> None:
-    async with scenario(tmp_path) as world:
-        follower = await world.follower()
-        nowhere = EtcdSettings(endpoints=("http://127.0.0.1:1",))
-        with pytest.raises(Invalid, match=r"Node [abc] cannot use etcd\. The status check failed"):
-            await switch(follower, "etcd", nowhere)
-        with pytest.raises(Invalid, match="No etcd endpoint"):
-            await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))
-        assert at_epoch(follower, 1, "raft")
-        await register(follower, "all-is-well")
+async def test_switch_to_an_unreachable_etcd_changes_nothing(cluster: Cluster) -> None:
+    name = await follower_of(cluster)
+    follower = cluster.up[name]
+    with pytest.raises(Invalid, match=r"Node [abc] cannot use etcd\. The status check failed"):
+        await switch(follower, "etcd", EtcdSettings(endpoints=("http://127.0.0.1:1",)))
+    with pytest.raises(Invalid, match="No etcd endpoint"):
+        await switch(follower, "etcd", EtcdSettings(endpoints=()))
+
+    await cluster.register(name, "after")
+    assert is_writable_in(follower, 1, "raft")
 
 
 async def test_member_restarted_while_etcd_is_down_serves_its_last_state(
-    tmp_path: Path, settings: EtcdSettings, etcd: EtcdServer
+    cluster: Cluster, settings: EtcdSettings, etcd: EtcdServer
 ) -> None:
-    async with scenario(tmp_path) as world:
-        await switch(world.nodes["a"], "etcd", settings)
-        await register(world.nodes["a"], "last")
-        await is_there(world, "last")
-        node = await down(world, "b")
-        etcd.pause_process()
-        try:
-            await up(world, "b", node)
-            assert has(node, "last")
-            assert node.node.is_cut_off
-        finally:
-            etcd.go_on()
+    await switch(cluster.up["a"], "etcd", settings)
+    await cluster.register("a", "last")
+    await assert_all_have(cluster, "last")
+    await cluster.stop("b")
+    etcd.pause()
+    try:
+        await cluster.launch("b")
+        assert has(cluster.up["b"], "last")
+        assert cluster.up["b"].node.is_cut_off
+    finally:
+        etcd.resume()

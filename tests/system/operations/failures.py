@@ -17,12 +17,12 @@ from typing import Any
 
 import httpx2
 
+from tests.support.etcd import ETCDCTL, EtcdServer
 from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
 from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
-from tests.system.etcd.servers import ETCDCTL, EtcdServer
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 

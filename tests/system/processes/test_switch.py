@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 import waypost
+from tests.support.etcd import EtcdServer
 from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.waiting import TIMEOUT_S, wait_until
-from tests.system.etcd.servers import EtcdServer
 from tests.system.processes.steady_load import LoadClient, SteadyLoad, describe_verdict
 from waypost._protocol.wire import ClusterRequest
 

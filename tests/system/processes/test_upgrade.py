@@ -10,11 +10,11 @@ import httpx2
 import pytest
 
 import waypost
+from tests.support.etcd import EtcdServer
 from tests.support.next_release import NEXT_VERSION, build_next_release
 from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.processes import Cli, NodeProcess
 from tests.support.waiting import TIMEOUT_S, wait_until
-from tests.system.etcd.servers import EtcdServer
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from waypost._client.admin import read_status
 from waypost._protocol.versions import NEWEST

@@ -1,4 +1,4 @@
-"""Helpers that follow a watch and record its changes."""
+"""Helpers that record the changes of a watch."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -9,33 +9,24 @@ from waypost._protocol import wire
 from waypost.model import Change
 
 
-@asynccontextmanager
-async def following(registry: Registry, service: str) -> AsyncIterator["Follower"]:
-    """A watch of the client library that has had its snapshot."""
-    async with registry.watch(service) as watch:
-        await watch.ready()
-        yield Follower(watch.__anext__, lambda _: None)  # it confirms by itself
-
-
-class Follower:
-    """Takes what a watch tells, and keeps it."""
+class WatchRecorder:
+    """Receives the changes of a watch on request, and records them."""
 
     def __init__(
-        self, take: Callable[[], Awaitable[Change]], confirm: Callable[[int], None]
+        self, receive: Callable[[], Awaitable[Change]], confirm: Callable[[int], None]
     ) -> None:
-        self._take = take
+        self._receive = receive
         self.confirm = confirm
-        """Tells the node up to which revision everything was taken in."""
+        """Acknowledge all changes up to a revision."""
         self.changes: list[Change] = []
 
     async def next(self) -> Change:
-        """The next change."""
-        change = await self._take()
+        change = await self._receive()
         self.changes.append(change)
         return change
 
-    async def until(self, kind: str, instance_id: str = "") -> Change:
-        """The next change of a kind, of an instance."""
+    async def next_of(self, kind: str, instance_id: str = "") -> Change:
+        """Receive changes until one has this kind and, if given, this instance id."""
         while True:
             change = await self.next()
             if change.kind == kind and instance_id in ("", change.record.instance.id):
@@ -43,18 +34,25 @@ class Follower:
 
     @property
     def kinds(self) -> list[str]:
-        """Of all that was told."""
         return [change.kind for change in self.changes]
 
 
-async def watched(peer: Peer, service: str, since: int = 0) -> Follower:
-    """Watch over a raw connection: only what comes after the snapshot, exactly as it comes."""
+@asynccontextmanager
+async def client_watch(registry: Registry, service: str) -> AsyncIterator[WatchRecorder]:
+    """Watch with the client library, and wait for the snapshot."""
+    async with registry.watch(service) as watch:
+        await watch.ready()
+        yield WatchRecorder(watch.__anext__, lambda _: None)  # The library acknowledges changes.
+
+
+async def raw_watch(peer: Peer, service: str, since: int = 0) -> WatchRecorder:
+    """Watch over a raw connection, and record the changes that follow the snapshot."""
     frame_id = peer.request(wire.WATCH, wire.Watch(service, since))
     waiting: list[Change] = []
     if not since:
         wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, frame_id))
 
-    async def take() -> Change:
+    async def receive() -> Change:
         while not waiting:
             kind, _, body = await peer.frame()
             assert kind in (wire.CHANGES, wire.BOOKMARK), kind
@@ -62,4 +60,4 @@ async def watched(peer: Peer, service: str, since: int = 0) -> Follower:
                 waiting.extend(wire.decode_changes(body).changes)
         return waiting.pop(0)
 
-    return Follower(take, lambda revision: peer.send_frame(wire.SEEN, frame_id, revision))
+    return WatchRecorder(receive, lambda revision: peer.send_frame(wire.SEEN, frame_id, revision))

@@ -1,0 +1,167 @@
+"""Diskless nodes find and authenticate each other. The contract tests cover the links' users."""
+
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.native_peer import Peer
+from tests.support.ports import free_port
+from tests.support.secured import administer
+from tests.support.waiting import wait_until
+from tests.system.etcd.nodes import EtcdNode, diskless
+from waypost._protocol import wire
+from waypost._protocol.commands import Register, encode_part
+from waypost._protocol.frames import encode_frame
+from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.engine.etcd.log_setup import create_registry
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peers import Peers
+from waypost.errors import Invalid, Rejected
+from waypost.model import Instance
+
+
+@pytest.fixture
+async def secret(settings: EtcdSettings, tmp_path: Path) -> AsyncIterator[str]:
+    """Create the registry, and return the path of a secret file."""
+    (tmp_path / "secret").write_text(generate_cluster_secret())
+    with closing(EtcdClient(settings)) as client:
+        await create_registry(client, settings.prefix)
+        yield str(tmp_path / "secret")
+
+
+def links_of(server: EtcdNode) -> Peers:
+    assert isinstance(server.node.peers, Cluster)
+    return server.node.peers.peers
+
+
+async def wait_until_linked(a: EtcdNode, b: EtcdNode) -> None:
+    for one, other in ((a, b), (b, a)):
+        await wait_until(lambda one=one, other=other: links_of(one).is_up(links_of(other).me.nid))
+        await wait_until(lambda one=one, other=other: other.node.name in one.members)
+
+
+def unreachable(server: EtcdNode) -> list[str]:
+    return [each.subject for each in server.node.problems.current() if each.kind == "MemberDown"]
+
+
+async def send_hello(server: EtcdNode, **fields: object) -> Peer:
+    """Connect as another node of the same cluster, without TLS."""
+    hello = replace(links_of(server).me, nid=7, name="x", address="", **fields)
+    peer = await Peer.connect(server.host_and_port("native"))
+    peer.raw(encode_frame(peer_frames.PEER_HELLO, 0, peer_frames.encode(hello)))
+    return peer
+
+
+async def test_restarted_node_is_linked_at_its_new_address_with_its_new_key(
+    settings: EtcdSettings, secret: str
+) -> None:
+    async with diskless(settings, "a", secret_file=secret) as a:
+        for _ in range(3):
+            async with diskless(settings, "b", secret_file=secret) as b:
+                await wait_until_linked(a, b)
+                assert links_of(a).is_verified(links_of(b).me.nid)
+                assert a.node.native_addresses == (a.native_address, b.native_address)
+                await a.node.peers.security.record_nodes()
+                await b.kill()
+
+        # Neither the log nor the node keeps anything for each of the earlier processes.
+        assert not a.node.catalog.trust.admitted
+        assert len(links_of(a)._last_contact_ns) <= 1
+
+
+async def test_unreachable_node_is_a_problem_until_it_has_left(settings: EtcdSettings) -> None:
+    wrong_address = f"127.0.0.1:{free_port()}"
+    async with diskless(settings, "a") as a:
+        async with diskless(settings, "b", address=wrong_address) as b:
+            await wait_until(lambda: unreachable(a) == [f"b at {wrong_address}"])
+            await wait_until(lambda: unreachable(b))
+            await b.add(1)
+            assert await a.state() == {"o-1": "1"}
+
+        await wait_until(lambda: a.members == ("a",) and not unreachable(a))
+
+
+async def test_node_with_another_secret_is_not_linked_but_reported(
+    settings: EtcdSettings, secret: str, tmp_path: Path
+) -> None:
+    (tmp_path / "other").write_text(generate_cluster_secret())
+    async with (
+        diskless(settings, "a", secret_file=secret) as a,
+        diskless(settings, "b", secret_file=str(tmp_path / "other")) as b,
+    ):
+        await wait_until(lambda: unreachable(a) and unreachable(b))
+
+        assert not [*links_of(a).present, *links_of(b).present]
+
+
+async def test_peer_needs_the_secret_and_the_key_that_etcd_lists(
+    settings: EtcdSettings, secret: str
+) -> None:
+    async with (
+        diskless(settings, "a", secret_file=secret) as a,
+        diskless(settings, "b", secret_file=secret) as b,
+    ):
+        await wait_until_linked(a, b)
+
+        with closing(await send_hello(a)) as peer:
+            assert (await peer.fault(0)).field == "secret"
+        with pytest.raises(Invalid, match="does not match the key of node b"):
+            a.node.peers.validate_peer(links_of(b).me.nid, b"another key")
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+async def test_diskless_node_ignores_forwarded_writes(
+    settings: EtcdSettings, has_disk: bool
+) -> None:
+    write = encode_part([Register(Instance("orders", "forged", "127.1.0.1", 80))])
+    forward = peer_frames.encode(peer_frames.Forward(1, [write], []))
+    async with diskless(settings) as a:
+        with closing(await send_hello(a, has_disk=has_disk)) as peer:
+            await peer.receive(peer_frames.PEER_WELCOME, 0)
+            welcomed_ns = links_of(a).last_contact_ns(7)
+            peer.raw(encode_frame(peer_frames.FORWARD, 0, forward))
+            await wait_until(lambda: links_of(a).last_contact_ns(7) > welcomed_ns)
+            await a.add(1)
+
+        assert a.local() == {"o-1": "1"}
+
+
+async def test_node_without_the_secret_cannot_serve_a_secured_registry(
+    settings: EtcdSettings, secret: str
+) -> None:
+    async with diskless(settings, "a", secret_file=secret) as a, diskless(settings, "b") as b:
+        await administer(a, "enforce", anyway=True)
+
+        await wait_until(lambda: b.fatal_errors)
+        assert "--secret-file" in str(b.fatal_errors[0])
+        with pytest.raises(Invalid, match="Start the node with --secret-file"):
+            async with diskless(settings, "c"):
+                pass
+
+
+async def test_registry_without_a_secret_cannot_require_tokens(settings: EtcdSettings) -> None:
+    async with diskless(settings) as a:
+        with pytest.raises(Rejected, match="do not authenticate each other"):
+            await administer(a, "enforce", anyway=True)
+        with pytest.raises(Rejected, match=r"diskless nodes \(a\).*--secret-file"):
+            await administer(a, "secure", anyway=True)
+
+
+async def test_operations_that_need_a_disk_are_rejected(
+    settings: EtcdSettings, secret: str
+) -> None:
+    async with diskless(settings, secret_file=secret) as a:
+        await administer(a, "secure", anyway=True)
+
+        with pytest.raises(Rejected, match="cannot be stored on the diskless nodes"):
+            await administer(a, "rotate-secret")
+        with pytest.raises(Invalid, match="no node can join through it"):
+            await administer(a, "invite", sha256=bytes(32))
+        with pytest.raises(Rejected, match="start or stop it"):
+            await a.registry.cluster(wire.ClusterRequest("remove", "a"))
