@@ -69,7 +69,7 @@ async def test_nodes_learn_the_cluster_version_and_each_others_builds(
     settings: EtcdSettings,
 ) -> None:
     async with diskless(settings, "a"), diskless(settings, "b") as b:
-        builds = b.node.cluster_version.builds
+        builds = b.registry.cluster_version.builds
         await wait_until(lambda: len(builds()) == 2 and b.node.catalog.version == NEWEST)
 
         assert builds()["a"].max_cluster_version == NEWEST

@@ -1,7 +1,7 @@
 """Probe the checks that were registered through this agent.
 
 The registry lists the checks, so they survive a restart of the agent. The timing and thresholds
-are those of a node (see ``probes.schedule``). Probes continue during an outage, and the agent
+are those of a node (see ``features.checks``). Probes continue during an outage, and the agent
 reports each result until the catalog has the same status.
 """
 

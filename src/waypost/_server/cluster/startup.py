@@ -57,7 +57,7 @@ from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.registry.cluster_version import own_build
+from waypost._server.registry.cluster_version import InitialVersion, own_build
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.settings import NodeSettings
@@ -230,7 +230,7 @@ async def _open_over_etcd(
         bootstraps_secured=config.must_be_secured and not node.catalog.serial,
     )
     if is_new:
-        node.cluster_version.initialize(NEWEST)
+        InitialVersion(node, NEWEST).start()
     return node
 
 
@@ -380,7 +380,7 @@ def _open(
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )
-    node.cluster_version.initialize(identity.initial_version)
+    InitialVersion(node, identity.initial_version).start()
     node.problems.add(
         lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
     )

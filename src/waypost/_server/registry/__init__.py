@@ -1,1 +1,5 @@
-"""The client-facing core of a node: operations, the write queue, sessions and watches."""
+"""The core of a node: the write queue, sessions, reads, watches and authorization.
+
+``node`` connects the catalog to its log, and ``operations.services`` is the interface for the APIs
+and the features. Nothing in this package imports a feature.
+"""

@@ -1,41 +1,15 @@
 """Track the builds of a cluster's nodes, and raise the cluster version when they all support it."""
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol
 
 from waypost._protocol.commands import Command, Outcome, RaiseVersion, encode_part
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import NEWEST, Build
 from waypost._protocol.wire import Outcomes
-from waypost._server.catalog.state import Catalog
-from waypost._server.registry.engine import Engine
-from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import Rejected, WaypostError
-
-
-class VersionedNode(Protocol):
-    """The subset of the ``Node`` interface that ``ClusterVersion`` needs."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def catalog(self) -> Catalog: ...
-
-    @property
-    def engine(self) -> Engine: ...
-
-    @property
-    def peers(self) -> PeerNodes: ...
-
-    @property
-    def is_cut_off(self) -> bool: ...
-
-    @property
-    def writes(self) -> WriteQueue: ...
 
 
 def own_build() -> Build:
@@ -43,38 +17,41 @@ def own_build() -> Build:
     return Build(exact_version(), NEWEST)
 
 
-class ClusterVersion:
-    """One node's part in setting, raising and reporting the cluster version."""
+class InitialVersion:
+    """Gives a cluster that this node has created its first version, before any other write."""
 
-    def __init__(self, node: VersionedNode) -> None:
-        self._node = node
-        self._own = own_build()
-        self._initial = 0
-        """The initial version of a new cluster while it has yet to be proposed, and otherwise 0."""
+    def __init__(self, node: Node, version: int) -> None:
+        self._node, self._version = node, version
+        self._is_due = True
 
-    def builds(self) -> dict[str, Build]:
-        """Return the build of this node and of every node that it is in contact with, by name."""
-        node = self._node
-        return dict(sorted({**node.peers.builds(), node.name: self._own}.items()))
+    def start(self) -> None:
+        """Propose the version now, and again on the next tick after each failure."""
+        self._node.on_tick.append(self._propose)
+        self._propose()
 
-    def initialize(self, version: int) -> None:
-        """Give a cluster that this node has created its first version, before any other write."""
-        self._initial = version
-        self.tick()
-
-    def tick(self) -> None:
-        """Propose the initial version, unless it is already committed or in flight."""
-        version, self._initial = self._initial, 0
-        if version > self._node.catalog.version:
-            commands: list[Command] = [RaiseVersion(version)]
-            self._node.writes.offer(encode_part(commands), self, version)
+    def _propose(self) -> None:
+        if self._is_due and self._version > self._node.catalog.version:
+            self._is_due = False
+            self._node.offer(encode_part([RaiseVersion(self._version)]), self, 0)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Do nothing, because the catalog now has the initial version."""
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        """Propose the initial version again on the next tick. The request id is the version."""
-        self._initial = request_id
+        self._is_due = True
+
+
+class ClusterVersion:
+    """One node's part in raising and reporting the cluster version."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._own = own_build()
+
+    def builds(self) -> dict[str, Build]:
+        """Return the build of this node and of every node that it is in contact with, by name."""
+        node = self._node
+        return dict(sorted({**node.peers.builds(), node.name: self._own}.items()))
 
     async def upgrade(self, write: Callable[[list[Command]], Awaitable[Outcomes]]) -> None:
         """Raise the cluster version to the highest version that this node supports.

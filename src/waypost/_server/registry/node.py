@@ -23,7 +23,6 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.audit.trail import AuditTrail
 from waypost._server.registry.clients import Clients
-from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
@@ -94,8 +93,6 @@ class Node:
         self.problems = Problems(clock())
         self.peers: PeerNodes
         """The other nodes. They depend on this node, so ``start`` receives them."""
-        self.cluster_version = ClusterVersion(self)
-        self.problems.add(self.cluster_version.problems)
         self.liveness = Liveness(
             name,
             self.writes,
@@ -357,7 +354,6 @@ class Node:
         self.awaited.extend(self.writes.tick(now) / 1e9)
         if self.expired_instances:
             self.expired_instances.forget_old(self.writes.cluster_ms(now))
-        self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.clients.is_rebalance_due(now) and self.is_ready()[0]:

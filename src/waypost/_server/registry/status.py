@@ -2,6 +2,7 @@
 
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
+from waypost._protocol.versions import Build
 from waypost._protocol.wire import NodeStatus
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
@@ -9,7 +10,13 @@ from waypost._server.registry.sites.all_sites import Sites
 
 
 def status_of(
-    node: Node, sites: Sites | None, *, names_clients: bool, http_port: int, https_port: int
+    node: Node,
+    sites: Sites | None,
+    builds: dict[str, Build],
+    *,
+    names_clients: bool,
+    http_port: int,
+    https_port: int,
 ) -> NodeStatus:
     """Return the status of a node.
 
@@ -49,7 +56,7 @@ def status_of(
         has_users_certificate=node.settings.has_users_certificate,
         without_token=_anonymous_grants(node.catalog),
         cluster_version=node.catalog.version,
-        builds=node.cluster_version.builds(),
+        builds=builds,
         site=sites.own_name if sites else "",
         sites=[site.status() for site in sites.others.values()] if sites else [],
     )

@@ -62,7 +62,7 @@ async def test_lagging_member_reports_no_catalog_problems(
         await registry.drain("down", "i", 0)
         kinds = {"ServiceDown", "CredentialEnding", "UpgradeUnfinished"}
         monkeypatch.setattr(cluster_version, "NEWEST", NEWEST + 1)
-        monkeypatch.setattr(node.cluster_version, "_outdated", list)
+        monkeypatch.setattr(registry.cluster_version, "_outdated", list)
         monkeypatch.setattr(connections, "tokens_left_ms", lambda node: {"ci": 1})
         await wait_until(
             lambda: kinds <= {each.kind for each in node.problems.current()},

@@ -1,1 +1,1 @@
-"""The operations that every API calls."""
+"""The core operations, which every API and feature calls."""

@@ -52,6 +52,7 @@ from waypost._server.registry.auth.principals import (
     require,
     require_request,
 )
+from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import (
@@ -118,6 +119,7 @@ class NodeRegistry:
         self.node = node
         self._sites = sites
         self._addresses = {} if addresses is None else addresses
+        self.cluster_version = ClusterVersion(node)
         self.rollback = RollbackDetector(node)
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
         """A view without permission checks. Use it only to build caches that all principals share.
@@ -130,6 +132,7 @@ class NodeRegistry:
         self.metrics = MetricSources()
         if sites is not None:
             self.metrics.add(sites.metrics)
+        node.problems.add(self.cluster_version.problems)
         node.problems.add(self.rollback.problems)
         node.problems.add(self.connection_tracker.problems, is_private=True)
         node.on_tick.append(lambda: self.connection_tracker.tick(node.clock()))
@@ -382,7 +385,7 @@ class NodeRegistry:
             raise Denied("Only an admin may change the cluster. Use an admin token.")
         if request.operation == "upgrade":
             await node.barrier()
-            await node.cluster_version.upgrade(self.write)
+            await self.cluster_version.upgrade(self.write)
             if peers.are_possible:
                 return await peers.handle(ClusterRequest("status"))
             # An in-memory node can be upgraded too, but its cluster has no members.
@@ -403,6 +406,7 @@ class NodeRegistry:
         return status_of(
             self.node,
             self._sites,
+            self.cluster_version.builds(),
             names_clients=may_see_details,
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
