@@ -17,6 +17,7 @@ from waypost._balance.policy_names import validate_policy
 from waypost._client.arguments import query_of
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
+from waypost._client.desired_state import error_of
 from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.options import ConnectOptions
@@ -31,6 +32,7 @@ from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_
 from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
+from waypost._protocol.commands import Refused, ServiceCommand
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.model import (
@@ -195,6 +197,15 @@ class ClientCore:
                 await self.channel.connected(patient=False)
         except (TimeoutError, Unavailable):
             self.site_names = self.site_names or ()
+
+    @on_client_loop
+    async def write(self, command: ServiceCommand) -> None:
+        """Apply a command to a service, or to an instance that another client registered."""
+        self.requests.check_open()
+        written = await self.writes.write(command, self.timeout_s)
+        if isinstance(written.outcome, Refused):
+            raise error_of(written.outcome)
+        await self.session.show(command.service)
 
     @on_client_loop
     async def inspect(self, request: wire.Inspect) -> bytes:

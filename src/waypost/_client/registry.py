@@ -26,7 +26,7 @@ from waypost._client.arguments import (
 )
 from waypost._client.check import Check
 from waypost._client.core import ClientCore
-from waypost._client.desired_state import HOST_TO_FIND, error_of
+from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.service import LiveService, Service
@@ -41,7 +41,6 @@ from waypost._protocol.commands import (
     OperatorValues,
     Override,
     OverrideField,
-    Refused,
     SetHealth,
     SetRouting,
 )
@@ -130,7 +129,6 @@ class Registry:
         self._cache = core.cache
         self._channel = core.channel
         self._requests = core.requests
-        self._writes = core.writes
         self._views = core.views
         self._session = core.session
         self._services: WeakValueDictionary[LiveService, Service] = WeakValueDictionary()
@@ -263,15 +261,7 @@ class Registry:
             await Registration(self._session, desired).deregister()
             await self._session.show(service)
         else:
-            await self._write(Deregister(service, id))
-
-    async def _write(self, command: Deregister | SetHealth | Override | SetRouting) -> None:
-        """Apply a command to a service, or to an instance that another client registered."""
-        self._requests.check_open()
-        written = await self._writes.write(command, self._timeout_s)
-        if isinstance(written.outcome, Refused):
-            raise error_of(written.outcome)
-        await self._session.show(command.service)
+            await self._core.write(Deregister(service, id))
 
     @on_client_loop
     async def drain(self, service: ServiceName, id: str, deadline: float = 10.0) -> wire.Drained:
@@ -327,7 +317,7 @@ class Registry:
         if desired is not None:
             await Registration(self._session, desired).set_health("passing")
         else:
-            await self._write(SetHealth(service, id, "passing"))
+            await self._core.write(SetHealth(service, id, "passing"))
 
     @on_client_loop
     async def override(
@@ -365,7 +355,7 @@ class Registry:
         values = OperatorValues(
             None if weight is None else float(weight), enabled, validate_meta(meta), why
         )
-        await self._write(Override(validate_service(service), id, values))
+        await self._core.write(Override(validate_service(service), id, values))
 
     @on_client_loop
     async def remove_override(self, service: ServiceName, id: str, *fields: OverrideField) -> None:
@@ -387,7 +377,7 @@ class Registry:
         for field in fields:
             validate_choice("fields", field, get_args(OverrideField))
         reset = fields or get_args(OverrideField)
-        await self._write(Override(validate_service(service), id, OperatorValues(), reset))
+        await self._core.write(Override(validate_service(service), id, OperatorValues(), reset))
 
     @on_client_loop
     async def overrides(self, service: ServiceName = "") -> OverrideList:
@@ -431,7 +421,7 @@ class Registry:
         validate_types(shares=shares, allows_pinning=allows_pinning)
         rule = validate_rule(RoutingRule(dict(shares), allows_pinning))
         command = SetRouting(validate_service(service), rule)
-        await self._write(command)
+        await self._core.write(command)
 
     @on_client_loop
     async def remove_split(self, service: ServiceName) -> None:
@@ -447,7 +437,7 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         command = SetRouting(validate_service(service), None)
-        await self._write(command)
+        await self._core.write(command)
 
     @on_client_loop
     async def splits(self, service: ServiceName = "") -> SplitList:

@@ -635,12 +635,11 @@ IdentityCommand = (
 )
 TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
+ServiceCommand = Deregister | SetHealth | Override | SetRouting
+"""The commands with a ``service`` field that any client may send through ``ClientCore.write``."""
 Command = (
     Register
-    | Deregister
-    | SetHealth
-    | Override
-    | SetRouting
+    | ServiceCommand
     | Attach
     | Detach
     | Suspect
@@ -660,9 +659,7 @@ Command = (
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}
 """The cluster version that introduced each command. The commands of version 1 are not listed."""
-ClientCommand = (
-    Register | Deregister | SetHealth | RegisterChecked | Override | SetRouting | CheckCommand
-)
+ClientCommand = Register | RegisterChecked | ServiceCommand | CheckCommand
 """The commands that a client may send. All other commands are created by nodes."""
 
 

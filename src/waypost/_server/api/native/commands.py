@@ -17,6 +17,7 @@ from waypost._protocol.commands import (
     Register,
     RegisterChecked,
     ReportCheck,
+    ServiceCommand,
     SetHealth,
     SetRouting,
     cost_of,
@@ -34,10 +35,7 @@ from waypost.model import validate_instance, validate_instance_id, validate_serv
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 ChecksFrom = Callable[[tuple[Check, ...]], tuple[Check, ...]]
-_Command = TypeVar(
-    "_Command",
-    bound=Deregister | SetHealth | Override | SetRouting | PutCheck | DropCheck | ReportCheck,
-)
+_Command = TypeVar("_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck)
 
 
 def prepare_commands(
@@ -75,23 +73,25 @@ def prepare_commands(
             is_registering = True
             validate_check_command(command)
             commands[place] = _check_command(command, checks_from)
-        elif isinstance(command, Override):
-            is_registering = True
-            commands[place] = override = _with_canonical_service(command)
-            # A validation error can reveal the instance's metadata, so check the grant first.
-            if session.principal is not None:
-                session.principal.require([override])
-            validate_override(catalog, override)
-        elif isinstance(command, SetRouting):
-            is_registering = True
-            commands[place] = _with_canonical_service(command)
-            validate_split(command)
         else:
-            commands[place] = _with_canonical_service(command)
-            validate_instance_id(command.id)
-            is_registering |= isinstance(command, SetHealth)
+            is_registering |= not isinstance(command, Deregister)
+            commands[place] = canonical = _with_canonical_service(command)
+            _validate(canonical, node, session)
         validate_fields(commands[place])
     return is_registering
+
+
+def _validate(command: ServiceCommand, node: Node, session: ConnectionSession) -> None:
+    """Apply the rules that a command has in addition to the size limits of its fields."""
+    if isinstance(command, Deregister | SetHealth):
+        validate_instance_id(command.id)
+    if isinstance(command, SetRouting):
+        validate_split(command)
+    if isinstance(command, Override):
+        # A validation error can reveal the instance's metadata, so check the grant first.
+        if session.principal is not None:
+            session.principal.require([command])
+        validate_override(node.catalog, command)
 
 
 def _registration(command: Register, own: ConnectionSession) -> Register:
