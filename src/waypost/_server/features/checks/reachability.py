@@ -24,7 +24,7 @@ from waypost._protocol.wire import Verified
 from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
 
-log = logging.getLogger("waypost.server")
+log = logging.getLogger("waypost.health_checks")
 
 DIAL_TIMEOUT_S: Final = 1.0
 """The timeout for a test connection. A reachable host on the same network responds much faster."""

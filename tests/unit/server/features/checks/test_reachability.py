@@ -43,7 +43,7 @@ async def test_oldest_unreported_failure_is_dropped_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("waypost._server.features.checks.reachability._RETAINED_MAX", 1)
-    caplog.set_level("INFO", "waypost.server")
+    caplog.set_level("INFO", "waypost.health_checks")
     tests = BackgroundTests(Reachability(Dialer()))
 
     for name in ("old", "new"):
