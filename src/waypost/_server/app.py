@@ -110,7 +110,7 @@ def build_features(
     """Construct all features of a started node. No other code constructs a feature.
 
     Args:
-        registry: The node's core operations.
+        registry: The node's basic operations.
         dialer: Opens the connections of health checks. By default, it allows the usual networks.
         backup_schedule: Returns the state of the scheduled backups, if the node saves any.
 

@@ -6,7 +6,7 @@ previous frame, so missing, repeated and reordered frames are detected as well a
 payload is a positional MessagePack array whose first element is the frame kind:
 
     0 Head      [0, "waypost catalog", 9, cluster version, revision, now_ms, wall_ms, serial,
-                 services, instances, sessions, clients, has keyspace, check rows, checks revision,
+                 services, instances, sessions, clients, has keyspace, table rows, checks revision,
                  nodes revision, revision at which windows last expired]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
     2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
@@ -150,7 +150,7 @@ class _SnapshotHead(_Format, frozen=True, array_like=True, tag=0, gc=False):
     sessions: int
     clients: int
     has_keyspace: bool
-    check_rows: int
+    table_rows: int
     checks_revision: Revision
     nodes_revision: Revision
     expiry_revision: Revision
@@ -278,7 +278,7 @@ class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fa
     entries: list[EntryChanges]
 
 
-_CheckFrame = (
+_TableFrame = (
     _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
@@ -289,7 +289,7 @@ _Payload = (
     | _Records
     | _Windows
     | _Bulk
-    | _CheckFrame
+    | _TableFrame
     | _KeyspaceFrame
     | _AccessFrame
     | _HistoryBlock
@@ -380,9 +380,9 @@ def _captured(
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     arrivals = nodes.arrivals.copy()
     layers, gone = catalog.overrides.layers.copy(), catalog.overrides.gone.copy()
-    check_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
+    table_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
     rules = catalog.routing_rules.copy()
-    check_rows += len(layers) + len(gone) + len(rules)
+    table_rows += len(layers) + len(gone) + len(rules)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -396,7 +396,7 @@ def _captured(
         len(catalog.sessions),
         len(origins),
         has_keyspace,
-        check_rows,
+        table_rows,
         checks.revision,
         nodes.revision,
         origins.mark,
@@ -612,7 +612,7 @@ class _Loader:
         self._keyspace: _Keyspace | None = None
         self._keyspace_rows = 0
         self._access: _Access | None = None
-        self._check_rows = 0
+        self._table_rows = 0
         self._orphans = 0
 
     def take(self, payload: _Payload) -> None:
@@ -654,8 +654,8 @@ class _Loader:
                     catalog.history.add(entry, entry.services())
                 self._has_history = True
             case _:
-                self._take_checks(payload)
-                self._check_rows += len(payload.rows)
+                self._take_table(payload)
+                self._table_rows += len(payload.rows)
 
     def finish(self) -> Catalog:
         """Verify that the snapshot was complete, and return the catalog."""
@@ -675,10 +675,9 @@ class _Loader:
                 f"the counts of services, instances, sessions and clients are {found}, but its "
                 f"header declares {declared}"
             )
-        if self._check_rows != head.check_rows:
+        if self._table_rows != head.table_rows:
             raise _damaged(
-                f"it has {self._check_rows} check and node rows, but its header declares "
-                f"{head.check_rows}"
+                f"it has {self._table_rows} table rows, but its header declares {head.table_rows}"
             )
         if self._orphans != services.orphan_count:
             raise _damaged("its list of orphans does not match its records")
@@ -752,7 +751,7 @@ class _Loader:
             if record.instance.node:
                 self._catalog.nodes.moved((name, instance_id), "", record.instance.node)
 
-    def _take_checks(self, payload: _CheckFrame) -> None:
+    def _take_table(self, payload: _TableFrame) -> None:
         checks, nodes = self._catalog.checks, self._catalog.nodes
         match payload:
             case _Checked():

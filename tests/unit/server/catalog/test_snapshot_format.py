@@ -452,11 +452,11 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         ([HEAD, [7]], "cannot be decoded"),
         (
             [CHECKED, RECORDS],
-            "0 check and node rows, but its header declares 1",
+            "0 table rows, but its header declares 1",
         ),
         (
             [HEAD, RECORDS, ROW],
-            "1 check and node rows, but its header declares 0",
+            "1 table rows, but its header declares 0",
         ),
         ([CHECKED, RECORDS, LOST], "missing"),
         ([HEAD, [3, [["c-1", []]]]], "0 fields"),

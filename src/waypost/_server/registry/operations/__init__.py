@@ -1,1 +1,1 @@
-"""The core operations, which every API and feature calls."""
+"""The basic operations, which every API and feature calls."""

@@ -1,4 +1,4 @@
-"""The core operations of the registry, which all APIs and features share.
+"""The basic operations of the registry, which all APIs and features share.
 
 Writes go through the log and return their outcomes. Reads go through the ``ReadView`` that
 ``NodeRegistry.view`` returns.
@@ -99,7 +99,7 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeRegistry:
-    """The core operations that one node exposes to its APIs and features."""
+    """The basic operations that one node exposes to its APIs and features."""
 
     def __init__(
         self,
