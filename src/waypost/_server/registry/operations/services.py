@@ -118,7 +118,7 @@ class NodeRegistry:
         """
         self.node = node
         self._sites = sites
-        self._addresses = {} if addresses is None else addresses
+        self._addresses: Mapping[str, str] = {} if addresses is None else addresses
         self.cluster_version = ClusterVersion(node)
         self.rollback = RollbackDetector(node)
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
