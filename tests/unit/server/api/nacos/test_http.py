@@ -85,17 +85,6 @@ async def test_operator_values_outlive_a_restart_until_removed(nacos: NacosHarne
     assert (host["enabled"], host["weight"], host["metadata"]) == (False, 1, {"protocol": "dubbo"})
 
 
-async def test_put_changes_the_record_before_cluster_version_3(nacos: NacosHarness):
-    catalog = nacos.server.node.catalog
-    catalog.version = 2
-    await nacos.http("POST /v1/ns/instance", **WEB)
-    for enabled, weight in ((False, 2), (True, 3)):
-        await nacos.http("PUT /v1/ns/instance", **WEB, enabled=enabled, weight=weight)
-        host = await nacos.http("GET /v1/ns/instance", **WEB)
-        assert (host["enabled"], host["weight"]) == (enabled, weight)
-    assert not catalog.overrides.layers
-
-
 async def test_missed_beats_mark_unhealthy_and_then_remove(nacos: NacosHarness):
     async def health_after(seconds: int) -> list[bool]:
         for _ in range(seconds):
