@@ -314,11 +314,15 @@ class NodeRegistry:
         # If the instance was already draining, the write changed nothing, so watchers never receive
         # the write's revision.
         revision = self.visible().record(service, instance_id).revision
-        here, peers = self.node.observers.watches.all_seen, self.node.peers
-        (watchers, unseen), (watchers_there, unseen_there) = await asyncio.gather(
-            here(service, revision, deadline_ms / 1000),
-            peers.all_seen(service, revision, deadline_ms),
-        )
+        watches, peers = self.node.observers.watches, self.node.peers
+        remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms))
+        try:
+            # Count the local watchers now. A task would start too late to count a blocking query,
+            # which stops watching as soon as it has seen the change.
+            watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
+            watchers_there, unseen_there = await remote
+        finally:
+            remote.cancel()
         return Drained(revision, watchers + watchers_there, unseen + unseen_there)
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
