@@ -50,6 +50,12 @@ class Endpoint(NamedTuple):
         with urllib.request.urlopen(request, timeout=10, context=UNVERIFIED) as response:
             return json.loads(response.read() or b"null")
 
+    def is_ready(self) -> bool:
+        """Request Waypost's ``/readyz``, whose response is plain text for anonymous clients."""
+        url = f"{self.url}/readyz"
+        with urllib.request.urlopen(url, timeout=10, context=UNVERIFIED) as response:
+            return bool(response.read())
+
     def rates(self, requests: Sequence[str], seconds: int) -> list[float]:
         """Send each kind of request for ``seconds``, and return the requests per second of each.
 
@@ -159,7 +165,7 @@ def waypost(python: str, nodes: int, *options: str) -> Iterator[Server]:
         }
         urls = {name: f"https://127.0.0.1:{https}" for name, (_, https) in ports.items()}
         for name, url in urls.items():
-            _eventually(lambda url=url: Endpoint(url).request("GET", "/readyz"), f"node {name}")
+            _eventually(Endpoint(url).is_ready, f"node {name}")
 
         def run(*arguments: str) -> str:
             server = ("--server", f"127.0.0.1:{ports['a'][0]}")
