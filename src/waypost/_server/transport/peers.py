@@ -630,9 +630,7 @@ class PeerLink(asyncio.Protocol):
                     error = Invalid(fault.message, field=fault.field)
                     self._peers.refused(error)
                     self._welcomed.set_exception(error)
-        except Invalid as error:
-            self._welcomed.set_exception(error)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
+        except (Invalid, ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -1,10 +1,10 @@
 """The sorted key-value table, with tombstones for deleted keys.
 
 Each key has its own revision. The revision of a prefix is that of the latest change under it,
-including deletions, which are recorded as *tombstones*. As in Consul, a prefix
-without keys has the revision of the latest change to any key. A client that polls several prefixes
-in turn therefore does not block on an empty prefix while another one changes. The revision of a
-prefix never decreases:
+including deletions, which are recorded as *tombstones*. As in Consul, a prefix without keys has the
+revision of the latest change to any key. A client that polls several prefixes in turn therefore
+does not block on an empty prefix while another one changes. The revision of a prefix never
+decreases:
 
 - Deleting a whole prefix creates one tombstone, which replaces all tombstones under it.
 - The number of tombstones is bounded. When old tombstones are dropped, ``forgotten`` becomes a
