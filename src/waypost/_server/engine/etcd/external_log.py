@@ -383,17 +383,18 @@ class EtcdLogs:
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
         where = self._where(settings)
-        client = self._client(where)
         state_bytes = 0
         for chunk in dump(self._me.node.catalog):
             state_bytes += len(chunk)
             await asyncio.sleep(0)
-        findings = await preflight(client, where.prefix, state_bytes=state_bytes)
-        if findings:
+        client = self._client(where)
+        try:
+            if findings := await preflight(client, where.prefix, state_bytes=state_bytes):
+                problem = f"Node {self._me.node.name} cannot use etcd."
+                raise Invalid(" ".join((problem, *findings)), field="etcd")
+        except BaseException:
             client.close()
-            raise Invalid(
-                f"Node {self._me.node.name} cannot use etcd. " + " ".join(findings), field="etcd"
-            )
+            raise
         # Keep the connection open, so that the new epoch can reuse it and start faster.
         self._ready = where, client
         return f"{client.cluster_id:x}"

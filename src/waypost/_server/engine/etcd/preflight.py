@@ -50,16 +50,16 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
     except WaypostError as error:
         return [f"The status check failed: {error.message.rstrip('.')}."]
     for name, trial in (
-        ("transaction", _check_txn(client, scratch)),
-        ("watch", _check_watch(client, scratch)),
-        ("size", _check_size(client, scratch)),
-        ("operations", _check_operations(client, scratch)),
-        ("lease", _check_lease(client)),
-        ("delete", client.delete(scratch, scratch[:-1] + b"0")),
+        ("transaction", lambda: _check_txn(client, scratch)),
+        ("watch", lambda: _check_watch(client, scratch)),
+        ("size", lambda: _check_size(client, scratch)),
+        ("operations", lambda: _check_operations(client, scratch)),
+        ("lease", lambda: _check_lease(client)),
+        ("delete", lambda: client.delete(scratch, scratch[:-1] + b"0")),
     ):
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                await trial
+                await trial()
         except TimeoutError:
             findings.append(
                 f"The {name} check timed out after {_TIMEOUT_S:g} s. Check whether etcd is "
