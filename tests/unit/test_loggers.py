@@ -23,7 +23,6 @@ LOGGERS = {
     "_server/cluster/site_link.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",
-    "_server/features/checks/reachability.py": "waypost.server",
     "_server/features/checks/": "waypost.health_checks",
     "_server/registry/audit/trail.py": "waypost.audit",
     "_server/sync/": "waypost.sync",

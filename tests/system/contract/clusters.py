@@ -175,7 +175,7 @@ class Cluster(clusters.Cluster):
         nodes = [server.node for server in self.up.values()]
         for node in nodes:
             # The builds are those of the connected nodes.
-            connected = registry.cluster_version.builds().keys() & node.engine.status.members
+            connected = {node.name, *node.peers.builds()} & {*node.engine.status.members}
             if not node.is_ready()[0] or not connected >= self.up.keys():
                 return False
         leaders = {node.leader for node in nodes}
