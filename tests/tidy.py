@@ -12,6 +12,9 @@ PACKAGE = ROOT / "src" / "waypost"
 VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "misc"}
 FUNCTION_LINES_MAX = 70
 """A longer function does not fit on one screen."""
+TEST_NAME_LENGTH_MAX = 80
+"""A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
+VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
 WORD_LIMITS = {
     "he|him|his": 0,
     "who|whoever|whom": 5,
@@ -60,6 +63,23 @@ def code_prose(path: Path, module: ast.Module) -> Iterator[str]:
         yield from (token.string for token in tokens if token.type == tokenize.COMMENT)
 
 
+def names_of_tests(module: ast.Module) -> list[str]:
+    """Return the names of a module's test functions."""
+    return [
+        node.name
+        for node in ast.walk(module)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name[:5] == "test_"
+    ]
+
+
+def name_problems(name: str) -> Iterator[str]:
+    """Yield the problems with a test's name."""
+    if VAGUE_TEST_NAME.match(name):
+        yield f"{name} starts with an article or a pronoun. Start with the subject."
+    if len(name) > TEST_NAME_LENGTH_MAX:
+        yield f"{name} has over {TEST_NAME_LENGTH_MAX} characters. State one behavior briefly."
+
+
 def docs_prose() -> Iterator[str]:
     """Yield the text of each English page, without its code blocks."""
     names = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")
@@ -102,6 +122,15 @@ def main() -> int:
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
         prose += code_prose(path, module)
     problems += (f"src/waypost: {problem}" for problem in overused_words(prose))
+    prose = []
+    for path in sorted({*(ROOT / "tests").rglob("*.py"), *(ROOT / "simulator").rglob("*.py")}):
+        module = ast.parse(path.read_bytes())
+        for name in names_of_tests(module):
+            problems += (f"{path.relative_to(ROOT)}: {problem}" for problem in name_problems(name))
+            prose.append(name.replace("_", " "))
+        if not path.samefile(__file__):  # This module quotes the words.
+            prose += code_prose(path, module)
+    problems += (f"tests: {problem}" for problem in overused_words(prose))
     problems += (f"docs: {problem}" for problem in overused_words(list(docs_prose())))
     for problem in problems:
         print(problem)
