@@ -37,7 +37,7 @@ settings.register_profile("waypost", deadline=None, max_examples=30, derandomize
 settings.register_profile("explore", deadline=None, max_examples=300)
 settings.load_profile("waypost")
 
-# A shell starts background jobs with SIGINT ignored, and the tests' subprocesses would inherit that.
+# A shell starts background jobs with SIGINT ignored, and subprocesses would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
