@@ -11,6 +11,37 @@ from waypost._protocol.commands import ClientCommand, Outcome, Refused, Register
 from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost.model import Instance
 
+RESPONSES = {
+    wire.LOAD: {wire.PACE},
+    wire.TRAFFIC: {wire.PACE},
+    wire.INSPECT: {wire.PIECE},
+    wire.ROLLOUT: {wire.PIECE},
+    wire.HELLO: {wire.WELCOME},
+    wire.WRITE: {wire.OUTCOMES},
+    wire.ATTACH: {wire.OUTCOMES},
+    wire.DETACH: {wire.OUTCOMES},
+    wire.RESOLVE: {wire.RESOLVED},
+    wire.EXPIRED: {wire.RESOLVED},
+    wire.LIST: {wire.SERVICES},
+    wire.WATCH: {wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK},
+    wire.DRAIN: {wire.DRAINED},
+    wire.VERIFY: {wire.VERIFIED},
+    wire.STATUS: {wire.STATE},
+    wire.CLUSTER: {wire.MEMBERS},
+    wire.CHECKS: {wire.CHECKED},
+    wire.BACKUP: {wire.PIECE},
+    wire.AUDIT: {wire.PIECE},
+    wire.SIGHTINGS: {wire.PIECE},
+    wire.ACCESS: {wire.ALLOWED},
+    wire.CERTIFICATE: {wire.PIECE},
+    wire.LOGIN: {wire.PIECE},
+    wire.AGENT_REPORT: {wire.PIECE},
+    wire.AGENT_DNS: {wire.PIECE},
+    wire.PING: {wire.PONG},
+}
+"""The kinds of frames with which a node may respond to each request, besides FAULT."""
+WITHOUT_RESPONSE = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
+
 
 class Peer:
     """A connection that reads and responds only when the test calls it."""

@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.native_harness import NativeHarness, native_harness
-from tests.support.native_peer import Peer
+from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE, Peer
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
@@ -254,36 +254,6 @@ async def test_hostile_clients_do_not_disturb_other_clients(
             await good.fence()
         await assert_no_leftovers(native, good)
 
-
-RESPONSES = {
-    wire.LOAD: {wire.PACE},
-    wire.TRAFFIC: {wire.PACE},
-    wire.INSPECT: {wire.PIECE},
-    wire.ROLLOUT: {wire.PIECE},
-    wire.HELLO: {wire.WELCOME},
-    wire.WRITE: {wire.OUTCOMES},
-    wire.ATTACH: {wire.OUTCOMES},
-    wire.DETACH: {wire.OUTCOMES},
-    wire.RESOLVE: {wire.RESOLVED},
-    wire.EXPIRED: {wire.RESOLVED},
-    wire.LIST: {wire.SERVICES},
-    wire.WATCH: {wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK},
-    wire.DRAIN: {wire.DRAINED},
-    wire.VERIFY: {wire.VERIFIED},
-    wire.STATUS: {wire.STATE},
-    wire.CLUSTER: {wire.MEMBERS},
-    wire.CHECKS: {wire.CHECKED},
-    wire.BACKUP: {wire.PIECE},
-    wire.AUDIT: {wire.PIECE},
-    wire.SIGHTINGS: {wire.PIECE},
-    wire.ACCESS: {wire.ALLOWED},
-    wire.CERTIFICATE: {wire.PIECE},
-    wire.LOGIN: {wire.PIECE},
-    wire.AGENT_REPORT: {wire.PIECE},
-    wire.AGENT_DNS: {wire.PIECE},
-    wire.PING: {wire.PONG},
-}
-WITHOUT_RESPONSE = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
 
 bodies = st.binary(max_size=40) | st.recursive(
     st.none() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=10),

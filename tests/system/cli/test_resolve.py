@@ -59,9 +59,9 @@ def test_resolve_prints_a_table_on_a_terminal(
 def test_json_option_prints_json_on_a_terminal(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    register(registry, "asked", "a1")
+    register(registry, "encoded", "a1")
 
-    result = cli.show("resolve", "asked", "--json", server=server)
+    result = cli.show("resolve", "encoded", "--json", server=server)
 
     assert json.loads(result.out)["instances"][0]["id"] == "a1"
 

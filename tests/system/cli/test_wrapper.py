@@ -138,7 +138,7 @@ def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def wait_until_running(provider: Process, program: Program, name: str, processes: int = 1) -> None:
+def wait_for_program(provider: Process, program: Program, name: str, processes: int = 1) -> None:
     provider.wait_for_stderr(f"Registered {name}/p1")
     poll_until(lambda: len(program.pids()) == processes, "all processes of the program run")
 
@@ -149,7 +149,7 @@ def test_forwarded_signal_keeps_the_program_registered(
 ) -> None:
     service = name.lower()
     with cli.start(*program.arguments(service, "simple"), server=server) as provider:
-        wait_until_running(provider, program, service)
+        wait_for_program(provider, program, service)
         provider.send_signal(getattr(signal, f"SIG{name}"))
         poll_until(
             lambda: f"program SIG{name}" in program.output_lines(),
@@ -167,7 +167,7 @@ def test_fatal_signal_deregisters_and_sets_the_exit_code(
 ) -> None:
     number = getattr(signal, f"SIG{name}")
     with cli.start(*program.arguments("ends", "default"), server=server) as provider:
-        wait_until_running(provider, program, "ends")
+        wait_for_program(provider, program, "ends")
         provider.send_signal(number)
 
         assert provider.wait().code == 128 + number
@@ -180,7 +180,7 @@ def test_killing_the_wrapper_ends_the_program(
     cli: Cli, server: str, program: Program, behavior: str
 ) -> None:
     with cli.start(*program.arguments("orphan", behavior), server=server) as provider:
-        wait_until_running(provider, program, "orphan", processes=3 if behavior == "workers" else 1)
+        wait_for_program(provider, program, "orphan", processes=3 if behavior == "workers" else 1)
         provider.send_signal(signal.SIGKILL)
 
         poll_until(lambda: not any(map(is_alive, program.pids())), "the program has exited")
@@ -193,7 +193,7 @@ def test_killing_the_wrapper_ends_a_program_started_by_a_shell(
     command = arguments[arguments.index("--") + 1 :]
     shell = [*arguments[: -len(command)], "sh", "-c", f"{' '.join(command)}; true"]
     with cli.start(*shell, server=server) as provider:
-        wait_until_running(provider, program, "shell")
+        wait_for_program(provider, program, "shell")
         provider.send_signal(signal.SIGKILL)
 
         poll_until(lambda: not any(map(is_alive, program.pids())), "the program has exited")
@@ -203,7 +203,7 @@ def test_killing_the_supervisor_ends_wrapper_and_program(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("between", "simple"), server=server) as provider:
-        wait_until_running(provider, program, "between")
+        wait_for_program(provider, program, "between")
         (pid,) = program.pids()
         parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
         assert parent != provider.pid
@@ -216,7 +216,7 @@ def test_killing_the_supervisor_ends_wrapper_and_program(
 
 def test_each_process_receives_a_signal_once(cli: Cli, server: str, program: Program) -> None:
     with cli.start(*program.arguments("once", "workers"), server=server) as provider:
-        wait_until_running(provider, program, "once", processes=3)
+        wait_for_program(provider, program, "once", processes=3)
         provider.send_signal(signal.SIGHUP)  # Only the master receives it.
         poll_until(
             lambda: "program SIGHUP" in program.output_lines(), "the program has received SIGHUP"
@@ -258,7 +258,7 @@ def test_job_control_stops_and_continues_all_processes(
     cli: Cli, server: str, program: Program
 ) -> None:
     with cli.start(*program.arguments("job", "workers"), server=server) as provider:
-        wait_until_running(provider, program, "job", processes=3)
+        wait_for_program(provider, program, "job", processes=3)
         pids = [provider.pid, *program.pids()]
         provider.send_signal(signal.SIGTSTP)
         poll_until(lambda: {state_of(pid) for pid in pids} == {"T"}, "all processes are stopped")
@@ -272,7 +272,7 @@ def test_daemon_stays_registered_until_it_exits(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("daemon", "daemon"), server=server) as provider:
-        wait_until_running(provider, program, "daemon")
+        wait_for_program(provider, program, "daemon")
         (pid,) = program.pids("daemon")
         provider.send_signal(signal.SIGHUP)
         poll_until(
@@ -290,7 +290,7 @@ def test_daemon_exit_ends_the_wrapper(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("gone", "daemon"), server=server) as provider:
-        wait_until_running(provider, program, "gone")
+        wait_for_program(provider, program, "gone")
         os.kill(program.pids("daemon")[0], signal.SIGKILL)
 
         assert provider.wait().code == 0
@@ -304,7 +304,7 @@ def test_stop_signal_option_is_sent_after_the_drain(
     for sent in (signal.SIGTERM, signal.SIGQUIT):
         program.report.unlink(missing_ok=True)
         with cli.start(*arguments, server=server) as provider:
-            wait_until_running(provider, program, "named")
+            wait_for_program(provider, program, "named")
             consumer = registry.service("named")
             consumer.ready()
             provider.send_signal(sent)
@@ -317,7 +317,7 @@ def test_stop_signal_option_is_sent_after_the_drain(
 def test_orphaned_processes_are_reaped(cli: Cli, server: str, program: Program) -> None:
     arguments = program.arguments("init", "orphans")
     with cli.start(*arguments, server=server) as provider:
-        wait_until_running(provider, program, "init", processes=6)
+        wait_for_program(provider, program, "init", processes=6)
         orphans = program.pids("orphan")
 
         poll_until(
@@ -346,7 +346,7 @@ def test_slow_program_is_registered_once_it_listens(
         provider.wait_for_stderr("will be registered once the port is open")
         assert ids(registry, "late") == []
         Path(f"{program.report}.listen").touch()
-        wait_until_running(provider, program, "late")
+        wait_for_program(provider, program, "late")
 
         assert provider.stop().code == 0
 
@@ -354,7 +354,7 @@ def test_slow_program_is_registered_once_it_listens(
 def test_program_keeps_serving_during_linger(cli: Cli, server: str, program: Program) -> None:
     arguments = program.arguments("linger", "simple", "--linger", "1h")
     with cli.start(*arguments, server=server) as provider:
-        wait_until_running(provider, program, "linger")
+        wait_for_program(provider, program, "linger")
         provider.send_signal(signal.SIGTERM)
         provider.wait_for_stderr("Drained")
         socket.create_connection(("127.0.0.1", program.port)).close()
@@ -370,7 +370,7 @@ def test_wrapper_as_pid_1_reaps_orphans_and_stops(cli: Cli, server: str, program
         server=server,
         command=[*container, "--mount-proc", *WAYPOST],
     ) as outside:
-        wait_until_running(outside, program, "init")
+        wait_for_program(outside, program, "init")
         (first,) = map(int, _children_of(outside.pid))
         enter = ["nsenter", "--target", str(first), "--user", "--preserve-credentials", "--pid"]
         subprocess.run([*enter, "sh", "-c", "sleep 0 & exit"], check=True)

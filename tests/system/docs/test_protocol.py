@@ -12,9 +12,9 @@ import pytest
 from msgspec import inspect
 
 from tests.support.native_harness import native_harness
+from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE
 from tests.support.paths import ROOT
 from tests.support.processes import Process
-from tests.system.api.test_native_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
 from waypost._protocol import commands, health_checks, rollouts, traffic, wire
@@ -189,8 +189,8 @@ async def example() -> str:
     """Send the page's example requests, and format all frames as the page does."""
     session = "5f0c8e21b7d94a63"
     written: list[str] = []
-    async with native_harness() as world:
-        peer = await world.connect(hello=False)
+    async with native_harness() as native:
+        peer = await native.connect(hello=False)
 
         def note(arrow: str, kind: int, frame_id: int, body: bytes) -> None:
             name = next(name for name, number in KINDS.items() if number == kind)
