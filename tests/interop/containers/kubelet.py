@@ -121,7 +121,7 @@ class Kubelet:
             "KUBERNETES_SERVICE_HOST": GATEWAY,
             "KUBERNETES_SERVICE_PORT": str(self._api.port),
         }
-        for variable in container["env"]:
+        for variable in container.get("env", ()):
             field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
             environment[variable["name"]] = fields[field] if field else variable.get("value", "")
         command = [
