@@ -238,7 +238,7 @@ class ScriptedCluster:
                 self.log(f"{nid}: sealed at {status.sealed}", always=True)
         for done in ready.done:
             where = f" at {done.index}" if done.index else ""
-            hint = f", ask {done.hint}" if done.what == "refused" and done.hint else ""
+            hint = f", leader {done.hint}" if done.what == "refused" and done.hint else ""
             self.log(f"{nid}: {self.names[done.request_id]} {done.what}{where}{hint}", always=True)
         for request_id, index in ready.reads:
             self.log(f"{nid}: {self.names[request_id]} reads at {index}", always=True)
