@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.name_server import NameServer
+from tests.support.waiting import wait_until
 from waypost._client import host_names
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._client.host_names import THREADS_MAX, HostNames
@@ -129,6 +130,7 @@ async def test_last_known_address_is_used_while_a_lookup_hangs(names: NameServer
     names.unblock.clear()
 
     assert [await resolver.resolve("slow") for _ in range(2)] == [("127.0.0.1",)] * 2
+    await wait_until(lambda: len(names.requests) > 1, "the refresh has reached the name server")
     assert names.requests == ["slow"] * 2
 
 
