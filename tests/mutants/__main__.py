@@ -18,6 +18,8 @@ from .catalogue import MUTANTS, Mutant
 from .killers import SECONDS
 
 _DEFAULT = ("scripts", "walk", "member", "simulate")
+_HANG_AFTER_S = 600
+"""The wall-clock time beyond its CPU budget after which a killer counts as hanging."""
 
 
 def run(name: str, killer: str) -> str:
@@ -26,7 +28,7 @@ def run(name: str, killer: str) -> str:
     command = [sys.executable, "-m", "tests.mutants.killers", name, killer, str(seconds)]
     try:
         done = subprocess.run(
-            command, capture_output=True, text=True, timeout=seconds + 120, check=False
+            command, capture_output=True, text=True, timeout=seconds + _HANG_AFTER_S, check=False
         )
     except subprocess.TimeoutExpired:
         return "timed out"

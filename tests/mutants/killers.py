@@ -9,6 +9,7 @@ import sys
 import time
 
 SECONDS = {"scripts": 60.0, "walk": 25.0, "member": 25.0, "simulate": 60.0}
+"""The CPU time of each search. A busy machine then tries as many seeds as an idle one."""
 
 
 def scripts() -> str:
@@ -36,7 +37,7 @@ def walk(until: float) -> str:
     from tests.unit.consensus.core.walk import run, steps_of
 
     seed = 0
-    while time.monotonic() < until:
+    while time.process_time() < until:
         for engine in ("raft", "paxos"):
             try:
                 run(engine, seed, steps_of(seed))
@@ -51,7 +52,7 @@ def member(until: float) -> str:
     from tests.unit.consensus.epochs.walk import Walk
 
     seed = 1
-    while time.monotonic() < until:
+    while time.process_time() < until:
         try:
             Walk(seed).run(400)
         except Exception as error:
@@ -65,7 +66,7 @@ def simulate(until: float) -> str:
     from simulator.run import run_seed
 
     seed = 0
-    while time.monotonic() < until:
+    while time.process_time() < until:
         for engine in ("raft", "paxos"):
             outcome = run_seed(seed, engine)
             if outcome.failure is not None:
@@ -94,7 +95,7 @@ def main(name: str, killer: str, seconds: float) -> str:
     assert mutants or name == "none", f"There is no mutant named {name}."
     for mutant in mutants:
         install(mutant)
-    failure = _run_killer(killer, time.monotonic() + seconds)
+    failure = _run_killer(killer, time.process_time() + seconds)
     for mutant in mutants:
         check_in_use(mutant)
     return failure
