@@ -62,6 +62,7 @@ async def cause_snapshots(cluster: ClusterProcesses, directory: Path) -> None:
 @pytest.mark.parametrize(
     "engine", ["raft", *(pytest.param(each, marks=pytest.mark.prove) for each in ("paxos", "etcd"))]
 )
+@pytest.mark.timeout(360)  # Six restarts under load, and enough writes for a snapshot.
 async def test_rolling_upgrade_and_rollback_lose_nothing(
     tmp_path: Path, next_release: Environment, engine: str
 ) -> None:
