@@ -90,6 +90,12 @@ async def test_member_with_an_old_disk_image_recovers(
         restored = next(name for name in "bc" if name != cluster.up["a"].node.leader)
         shutil.copytree(tmp_path / restored, tmp_path / "image")
         await replicate(cluster, "new")
+        # A member can apply an entry before the leader has received its acknowledgment.
+        revision = cluster.up[restored].node.revision
+        await cluster.wait_for_status(
+            lambda state: any(m.name == restored and m.held >= revision for m in state.members),
+            "the leader knows that the member has the entry",
+        )
         await cluster.stop(restored)
         shutil.rmtree(tmp_path / restored)
         (tmp_path / "image").rename(tmp_path / restored)
