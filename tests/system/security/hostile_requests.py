@@ -6,7 +6,7 @@ to their limits.
 """
 
 import json
-from typing import Any
+from typing import Any, get_args, get_type_hints
 from urllib.parse import urlencode
 
 import msgspec
@@ -406,7 +406,7 @@ NATIVE: dict[int, list[object]] = {
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
-        for what in ("history", "at", "overview", "services", "keys", "overrides", "splits")
+        for what in get_args(get_type_hints(wire.Inspect)["what"])
     ],
     wire.ROLLOUT: [
         (service, action, TEXT, (5e-324, 100))

@@ -1,6 +1,7 @@
 """The ownership table stays consistent with the catalog under arbitrary writes."""
 
 from collections.abc import Callable
+from typing import get_args
 
 import pytest
 from hypothesis import given
@@ -10,6 +11,7 @@ from tests.unit.server.catalog.feed import Feed
 from waypost._protocol.commands import (
     ActFor,
     Attach,
+    ClientCommand,
     CloseLockSession,
     Command,
     Deregister,
@@ -17,6 +19,7 @@ from waypost._protocol.commands import (
     DropCheck,
     DropKey,
     DropNode,
+    KeyCommand,
     LogBatch,
     OnCheck,
     OnNode,
@@ -183,3 +186,16 @@ def test_nodes_and_transactions_count_until_they_are_removed(
     for number in range(30):
         write(catalog, "b", Deregister("s", f"n{number}"), DropNode(f"n{number}"))
     assert not catalog.owners.owned
+
+
+def test_every_client_command_is_charged_or_known_to_be_free() -> None:
+    """``_charges`` treats an unknown command as free, so a tenant could fill its table."""
+    charged = {"Register", "RegisterChecked", "Override", "SetRouting", "PutKey", "OpenLockSession"}
+    charged |= {"PutCheck", "DropCheck", "PutNode"}
+    # These remove data, replace a bounded field, or write to a buffer of fixed size.
+    free = {"Deregister", "DropKey", "DropNode", "CloseLockSession"}
+    free |= {"SetHealth", "ReportCheck", "FireEvent"}
+
+    names = {command.__name__ for command in get_args(ClientCommand | KeyCommand)}
+
+    assert names == charged | free, "Charge the new command in catalog/ownership.py, and list it."
