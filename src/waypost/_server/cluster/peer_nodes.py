@@ -39,7 +39,7 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 from waypost._server.transport.peers import Peers
-from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
+from waypost.errors import ProtocolViolation, Rejected, Unavailable, UnknownSession, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
@@ -99,6 +99,7 @@ class Cluster:
         node.problems.add(self._health.clock_problems)
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self._on_claim = on_claim
+        self._channels: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
@@ -198,6 +199,7 @@ class Cluster:
 
     def channel(self, method: str, on_message: Receiver) -> Channel:
         """Pass incoming messages for ``method`` to ``on_message``, and return a sender."""
+        self._channels.add(method)
         self.calls.serve(method, lambda _, body: on_message(body))
         return _Channel(self, method)
 
@@ -215,6 +217,10 @@ class Cluster:
 
     async def _relay(self, src: int, relayed: bytes) -> bytes:
         method, body = _decode_relayed(relayed)
+        # The recipients see this member as the sender. Only the handlers of channels ignore the
+        # sender, whereas others trust a member more than a learner, for example with a new secret.
+        if method not in self._channels:
+            raise Rejected(f"The peer call {method!r} cannot be relayed. Send it directly.")
         reached = {src, *self._engine.member_status.peers}  # The learner reaches these itself.
         for hello in self.peers.present:
             if hello.nid not in reached:
