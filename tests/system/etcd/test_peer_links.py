@@ -15,6 +15,7 @@ from tests.system.etcd.nodes import EtcdNode, diskless
 from waypost._protocol import wire
 from waypost._protocol.commands import Register, encode_part
 from waypost._protocol.frames import encode_frame
+from waypost._protocol.health_checks import Check
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.interop.etcd.client import EtcdClient
@@ -85,6 +86,22 @@ async def test_unreachable_node_is_a_problem_until_it_has_left(settings: EtcdSet
             assert await a.state() == {"o-1": "1"}
 
         await wait_until(lambda: a.members == ("a",) and not unreachable(a))
+
+
+async def test_nodes_without_a_link_do_not_run_the_same_check(settings: EtcdSettings) -> None:
+    """Otherwise a node expires the TTL checks that are renewed at the other node."""
+    async with (
+        diskless(settings, "a") as a,
+        diskless(settings, "b", address=f"127.0.0.1:{free_port()}") as b,
+    ):
+        await wait_until(lambda: unreachable(a) and unreachable(b))
+        for n in range(20):
+            await a.add(n)
+            await a.features.checks.put("orders", f"o-{n}", Check("c", ttl_ms=600_000))
+        runners = a.features.check_runner, b.features.check_runner
+        await wait_until(lambda: all(len(each._roster.entries) == 20 for each in runners))
+
+        assert sum(each.mine for each in runners) == 20
 
 
 async def test_node_with_another_secret_is_not_linked_but_reported(

@@ -55,6 +55,11 @@ class ExternalLog(Protocol):
         """The epoch's members that have a disk, and the running diskless nodes, by node id."""
         ...
 
+    @property
+    def running(self) -> frozenset[str]:
+        """The names of the nodes that are connected to the log."""
+        ...
+
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the current problems of the log."""
         ...

@@ -147,6 +147,7 @@ class MemberEngine:
             addresses=tuple(members[name] for name in sorted(members) if members[name]),
             released=status.released,
             is_disk_full=not self._writable,
+            running=frozenset() if external is None else external.running,
         )
 
     @property

@@ -35,6 +35,8 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     released: bool = True
     """Whether a majority of the members has stored all entries of the previous epochs."""
     is_disk_full: bool = False
+    running: frozenset[str] = frozenset()
+    """The nodes that an external log knows to be running, even if this node cannot reach them."""
 
 
 class Sink(Protocol):

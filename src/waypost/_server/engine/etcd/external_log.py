@@ -144,6 +144,10 @@ class EtcdEpoch:
     def syncs(self) -> tuple[int, float]:
         return self.log.transactions
 
+    @property
+    def running(self) -> frozenset[str]:
+        return frozenset(self.node_leases.alive)
+
     def _list_members(self) -> dict[int, Peer]:
         # This node stays in its own list even while it has lost its lease.
         alive = self.node_leases.alive | {self._me.node.name: self._own}

@@ -224,13 +224,19 @@ class CheckRunner:
         self._is_cut_off = self._node.is_cut_off
 
     def _live_members(self) -> tuple[str, ...]:
-        node, peers = self._node, self._node.peers
-        self._members = members = node.engine.status.members
-        now = node.clock()
+        """Return the members that share the checks.
+
+        A member that can still write to an external log keeps its checks even without a link to
+        this node. Otherwise both would run them, and expire the TTLs that the other one renews.
+        """
+        node, status = self._node, self._node.engine.status
+        self._members, now = status.members, node.clock()
         return tuple(
             name
-            for name in members
-            if name == node.name or now - peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
+            for name in status.members
+            if name == node.name
+            or name in status.running
+            or now - node.peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
         )
 
     def _scan(self, *, is_first: bool = False) -> None:
