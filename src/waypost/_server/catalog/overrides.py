@@ -65,7 +65,10 @@ def override(catalog: Catalog, command: Override) -> Outcome:
             f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
         )
     provided = _provided(catalog, before)
-    if command.values.enabled and overridden(provided, values).health == "draining":
+    # A client can drain with the reason of a maintenance, which an undrain then refuses to end.
+    ends_maintenance = "enabled" in command.reset and is_maintenance(provided.why)
+    ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
+    if ends_maintenance or ends_drain:
         provided = replace(provided, health="passing", why="")
     shown = overridden(provided, values)
     _store(catalog, key, values, provided)

@@ -103,6 +103,13 @@ def test_removing_an_override_does_not_end_a_drain(feed: Feed):
     assert feed.record().health == "draining"
 
 
+def test_drain_that_looks_like_maintenance_can_be_ended(feed: Feed):
+    feed.apply(SetHealth(*KEY, "draining", "disabled by an operator"), WEIGH)
+    assert feed.record().health == "draining"
+    feed.one(RESET)
+    assert feed.record().health == "passing"
+
+
 def test_enabled_instance_can_still_be_drained(feed: Feed):
     feed.apply(COLD, ENABLE, COLD)
     assert feed.record().health == "passing"
