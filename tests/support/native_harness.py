@@ -13,10 +13,12 @@ from waypost._server.app import build_features
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import engine_in_memory
+from waypost._server.listeners import AgentListeners
 from waypost._server.registry.engine import Engine, EngineStatus
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.dialer import Dialer
 from waypost.model import Record
 
 CLUSTER = "0123456789abcdef"
@@ -93,8 +95,8 @@ class NativeHarness:
         self.gate = GatedEngine(engine, self.node)
         self.node.start(self.gate, NoPeers())
         self.node.ticker.stop()  # Timers fire only during ``advance``.
-        self.features = build_features(NodeRegistry(self.node))
-        self.server = NativeServer(self.node, self.features, "127.0.0.1", 0)
+        self.features = build_features(NodeRegistry(self.node), Dialer(), None)
+        self.server = NativeServer(self.node, self.features, AgentListeners((), ()), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
         self.fatal_errors: list[dict[str, Any]] = []

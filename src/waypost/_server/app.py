@@ -48,6 +48,7 @@ from waypost._server.features.traffic.rollouts.controller import RolloutControll
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.listeners import (
+    AgentListeners,
     HttpListener,
     Listener,
     ListenerContext,
@@ -104,20 +105,20 @@ A normal election finishes well within this interval, so a normal startup logs n
 
 def build_features(
     registry: NodeRegistry,
-    dialer: Dialer | None = None,
-    backup_schedule: Callable[[], BackupSchedule] | None = None,
+    dialer: Dialer,
+    backup_schedule: Callable[[], BackupSchedule] | None,
 ) -> Features:
     """Construct all features of a started node. No other code constructs a feature.
 
     Args:
         registry: The node's basic operations.
-        dialer: Opens the connections of health checks. By default, it allows the usual networks.
-        backup_schedule: Returns the state of the scheduled backups, if the node saves any.
+        dialer: Opens the connections of health checks.
+        backup_schedule: Returns the state of the scheduled backups. None if there are none.
 
     Returns:
         The features. Health checks run once ``check_runner`` has been started.
     """
-    node, peers, dialer = registry.node, registry.node.peers, dialer or Dialer()
+    node, peers = registry.node, registry.node.peers
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
@@ -326,7 +327,8 @@ class Server:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
         self.features = features = build_features(registry, dialer, schedule)
-        self.native = NativeServer(self.node, features, config.host, config.native_port)
+        agent_apis = AgentListeners(self._listeners, self.addresses)
+        self.native = NativeServer(self.node, features, agent_apis, config.host, config.native_port)
         self._context = ListenerContext(
             config,
             self.node,

@@ -4,27 +4,30 @@ A listener builds its API's server from the configuration and records the addres
 The APIs are imported lazily, so a server does not load or need the ones that are disabled.
 """
 
+import asyncio
 import importlib
 import importlib.util
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Container, Sequence
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.wire import AgentQuery
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
-from waypost.errors import Rejected
+from waypost.errors import Rejected, Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.dispatcher import AnyApi
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
     from waypost._server.api.nacos.server import NacosServer
     from waypost._server.api.xds.server import XdsServer
 
+_L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
 _FIRST_SEGMENTS: Final = {
@@ -68,7 +72,6 @@ class ListenerContext(msgspec.Struct, frozen=True):
     """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
     """
     native: NativeServer
-    """The server of the native API, through which agents reach the HTTP and DNS APIs."""
     client_certificates: ClientCertificates
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
@@ -160,7 +163,6 @@ class HttpListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("http", await self.server.start())
-        self._context.native.agent_apis.accept_tunnel = self.server.accept_tunnel
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
@@ -213,7 +215,6 @@ class DnsListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
-        self._context.native.agent_apis.answer_dns = self.server.answer_agent
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
@@ -274,6 +275,29 @@ class OperatorListener(Listener):
 
     async def stop(self) -> None:
         self.server.stop()
+
+
+class AgentListeners:
+    """Passes the requests of agents to the HTTP and DNS listeners. Implements ``AgentApis``."""
+
+    def __init__(self, listeners: Sequence[Listener], open_ports: Container[str]) -> None:
+        """Create the object. Both collections are the server's own, and change as it starts."""
+        self._listeners, self._open_ports = listeners, open_ports
+
+    def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
+        return self._running(HttpListener, "http").server.accept_tunnel(agent, is_tls)
+
+    async def answer_dns(self, request: AgentQuery, sender: str) -> bytes:
+        return await self._running(DnsListener, "dns").server.answer_agent(request, sender)
+
+    def _running(self, kind: type[_L], port: str) -> _L:
+        for listener in self._listeners:
+            if isinstance(listener, kind) and port in self._open_ports:
+                return listener
+        raise Unavailable(
+            "This node is starting or stopping, or the API that the agent needs is disabled. Start "
+            "the nodes without '--without dns' and '--without consul'."
+        )
 
 
 def client_listeners(context: ListenerContext) -> list[Listener]:

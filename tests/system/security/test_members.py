@@ -306,7 +306,7 @@ async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -
     async with Cluster(tmp_path, "", spares="abcd") as cluster:
         await cluster.launch("a", must_be_secured=True)
         node, was_open = cluster.up["a"].node, list[bool]()
-        node.on_new_access.append(lambda: was_open.append(node.peers.peers.takes_plain))
+        node.on_new_access.append(lambda: was_open.append(node.peers.takes_plain))
         present, old = node.catalog, load(dump(node.catalog))
         old.trust = replace(old.trust, is_reopened=True)
 

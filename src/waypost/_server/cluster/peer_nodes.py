@@ -270,6 +270,11 @@ class Cluster:
         """Take over a connection that another node has opened."""
         self.peers.accept(transport, body)
 
+    @property
+    def takes_plain(self) -> bool:
+        """True if this node accepts plaintext peers, which do not have the cluster secret."""
+        return self._node.catalog.trust.is_reopened and self._node.keys.is_optional
+
     def validate_peer(self, nid: int, key: bytes) -> None:
         """Raise ``Invalid`` unless ``key`` is authorized for the node id ``nid``."""
         self._node.catalog.trust.validate_peer(nid, key, self._engine.members)

@@ -56,7 +56,6 @@ class ClusterSecurity:
 
     def _apply_security_state(self) -> None:
         trust = self._node.catalog.trust
-        self._peers.takes_plain = trust.is_reopened and self._keys.is_optional
         self._keys.use_staged(trust.fingerprint)
         if trust.fingerprint == self._keys.fingerprint and not trust.previous:
             self._keys.retire_previous()

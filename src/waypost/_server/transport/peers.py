@@ -113,6 +113,11 @@ Rejected peers keep retrying, and the limit covers all members of another cluste
 class PeerListener(Protocol):
     """The callbacks for events on peer connections."""
 
+    @property
+    def takes_plain(self) -> bool:
+        """True if this node accepts plaintext peers, which do not have the cluster secret."""
+        ...
+
     def validate_peer(self, nid: int, key: bytes) -> None:
         """Raise ``Invalid`` unless ``key`` is an accepted public key for the node ``nid``."""
         ...
@@ -155,8 +160,6 @@ class Peers:
     ) -> None:
         self.me = me
         self.keys = keys or NodeKeys("", "")
-        self.takes_plain = False
-        """True if this node accepts plaintext peers, which do not have the cluster secret."""
         self.removal = ""
         """The error with which a peer reported this node's removal from the cluster, or "" if none.
         """
@@ -234,7 +237,7 @@ class Peers:
         return self._is_trusted(nid, inbound.credentials)
 
     def _is_outdated(self, credentials: PeerCredentials) -> bool:
-        is_excused = self.takes_plain and not credentials.key
+        is_excused = self._listener.takes_plain and not credentials.key
         return credentials.fingerprint != self.keys.fingerprint and not is_excused
 
     def _is_trusted(self, nid: int, credentials: PeerCredentials) -> bool:
@@ -262,7 +265,9 @@ class Peers:
         TLS is used unless plaintext peers are allowed and this peer connected in plaintext.
         """
         inbound = self._inbound.get(nid)
-        is_plain = self.takes_plain and inbound is not None and not inbound.credentials.key
+        is_plain = (
+            self._listener.takes_plain and inbound is not None and not inbound.credentials.key
+        )
         return {} if is_plain else self.keys.dials
 
     def last_contact_ns(self, nid: int) -> int:

@@ -17,6 +17,7 @@ from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.checks import agent_sessions as agents
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.listeners import AgentListeners
 
 HOST = "127.0.0.7"
 
@@ -169,12 +170,12 @@ async def test_blocking_query_ends_when_its_client_leaves(server: LocalServer) -
 
 @pytest.mark.parametrize(("client", "may_recurse"), [("10.0.0.1", True), ("8.8.8.8", False)])
 async def test_agent_is_no_open_resolver(
-    server: LocalServer, client: str, may_recurse: bool
+    server: LocalServer, client: str, may_recurse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def echo(request: AgentQuery, _: str) -> bytes:
+    async def echo(_: AgentListeners, request: AgentQuery, sender: str) -> bytes:
         return request.query
 
-    server.native.agent_apis.answer_dns = echo
+    monkeypatch.setattr(AgentListeners, "answer_dns", echo)
     query, replies = dns.message.make_query("example.com", "A").to_wire(), asyncio.Queue[bytes]()
     question = read_query(query)
     assert isinstance(question, Question)

@@ -32,6 +32,7 @@ from waypost._server.registry.views.filtered import FilteredView
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView, MergedView, SiteView
+from waypost._server.transport.dialer import Dialer
 from waypost.errors import Denied
 from waypost.model import AT_SITE, PLAIN_QUERY, Instance, Record
 
@@ -161,7 +162,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
     other.cluster = "b"
     other.update(1, {SECRET: {"i": other.row_of(RECORD)}})
     registry = NodeRegistry(node, sites=Sites(node, "a", [other]))
-    features = build_features(registry)
+    features = build_features(registry, Dialer(), None)
     try:
         await features.keys.put(PutKey(SECRET, b""))
         await features.keys.fire(FireEvent("0" * 36, SECRET))

@@ -77,6 +77,10 @@ class PeerHarness:
 
     # PeerListener
 
+    @property
+    def takes_plain(self) -> bool:
+        return False
+
     def validate_peer(self, nid: int, key: bytes) -> None:
         pass
 

@@ -69,9 +69,12 @@ to another node, so shutdown continues without them.
 class NativeServer:
     """The native API server of one node."""
 
-    def __init__(self, node: Node, features: Features, host: str, port: int) -> None:
+    def __init__(
+        self, node: Node, features: Features, agent_apis: AgentApis, host: str, port: int
+    ) -> None:
         self._node = node
         self._features = features
+        self._agent_apis = agent_apis
         self._host = host
         self._port = port
         self._connections: set[NativeConnection] = set()
@@ -83,7 +86,6 @@ class NativeServer:
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
-        self.agent_apis = AgentApis()
 
     @property
     def connections(self) -> list[NativeConnection]:
@@ -114,7 +116,7 @@ class NativeServer:
 
     def _enter(self) -> NativeConnection:
         return NativeConnection(
-            self._node, self._features, self.agent_apis, on_open=self._entered, on_close=self._left
+            self._node, self._features, self._agent_apis, on_open=self._entered, on_close=self._left
         )
 
     def move_clients(self) -> None:
