@@ -165,9 +165,8 @@ def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
         share = Share(owner, 0, len(checks), _ROW_BYTES + size + len(checks) * OUTPUT_BYTES_MAX)
     else:
         checks = [state.check for state in catalog.checks.own(resource)]
-        share = _charge_of_instance(owner, catalog.services.record(resource).instance, checks)[
-            resource
-        ]
+        instance = catalog.services.record(resource).instance
+        share = _charge_of_instance(owner, instance, checks)[resource]
     catalog.owners.put(resource, share)
 
 

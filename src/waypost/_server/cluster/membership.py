@@ -120,8 +120,6 @@ class Membership:
         self._security = security
         self._clock = clock
         self._external_logs = external_logs
-        """The etcd integration, which checks that etcd is accessible before the engine is switched.
-        """
         self._one_at_a_time = asyncio.Lock()
         calls.serve(PREFLIGHT, self._handle_preflight)
         calls.serve(CLUSTER, self._handle_cluster_request)

@@ -216,8 +216,6 @@ class ClusterSecurity:
             await self._keys.stage(ClusterSecret(text))
         return b"yes" * any(each.fingerprint == fingerprint for each in self._keys.trusted)
 
-    # Clients
-
     # Node keys
 
     def require_joinable(self) -> None:

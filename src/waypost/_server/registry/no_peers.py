@@ -41,7 +41,7 @@ class NoPeers:
     def security(self) -> PeerSecurity:
         raise Rejected(
             "This node has no data directory, so it cannot store or share a secret. Start it "
-            "with --data-dir or --secret-file."
+            "with --data-dir."
         )
 
     def channel(self, method: str, on_message: Receiver) -> Channel:

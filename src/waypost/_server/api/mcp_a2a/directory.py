@@ -87,8 +87,7 @@ class Directory:
         """Return True if the owners of an MCP server's replicas may use the server's name.
 
         The node that accepts a registration checks the name only if it can parse the description,
-        and an older node parses fewer descriptions. Its registrations outlive the upgrade, so the
-        cluster version does not prove that the name was checked.
+        and a later release may parse more descriptions, so the name is checked again here.
         """
         key, catalog = listing.key, self._reads.catalog
         # Without a description, the server is named after its service.

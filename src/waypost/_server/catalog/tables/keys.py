@@ -69,9 +69,9 @@ class KeyTable:
     __slots__ = (
         "_by_key",
         "_chunks",
-        "_grave_keys",
         "_held",
         "_starts",
+        "_tombstone_keys",
         "_tombstones",
         "forgotten",
         "is_read",
@@ -97,7 +97,7 @@ class KeyTable:
         self._held: dict[str, dict[str, None]] = {}
         self._tombstones: dict[str, Revision] = {}
         """The tombstones of deleted keys and prefixes, oldest first."""
-        self._grave_keys: list[str] = []
+        self._tombstone_keys: list[str] = []
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -148,8 +148,8 @@ class KeyTable:
 
     def _buried_under(self, prefix: str) -> Revision:
         latest = 0
-        for at in range(bisect_left(self._grave_keys, prefix), len(self._grave_keys)):
-            key = self._grave_keys[at]
+        for at in range(bisect_left(self._tombstone_keys, prefix), len(self._tombstone_keys)):
+            key = self._tombstone_keys[at]
             if not key.startswith(prefix):
                 break
             latest = max(latest, self._tombstones[key])
@@ -189,7 +189,7 @@ class KeyTable:
         if self.find(key) is not None:
             self._take_out(key)
             self.revision = revision
-            self._bury(key, revision)
+            self._add_tombstone(key, revision)
 
     def drop_under(self, prefix: str, revision: Revision) -> list[str]:
         """Delete all keys that start with ``prefix``, and return them."""
@@ -197,14 +197,14 @@ class KeyTable:
         if not gone:
             return []
         self.revision = revision
-        low = bisect_left(self._grave_keys, prefix)
+        low = bisect_left(self._tombstone_keys, prefix)
         high = low
-        while high < len(self._grave_keys) and self._grave_keys[high].startswith(prefix):
-            del self._tombstones[self._grave_keys[high]]
+        while high < len(self._tombstone_keys) and self._tombstone_keys[high].startswith(prefix):
+            del self._tombstones[self._tombstone_keys[high]]
             high += 1
-        del self._grave_keys[low:high]
+        del self._tombstone_keys[low:high]
         if prefix:
-            self._bury(prefix, revision)
+            self._add_tombstone(prefix, revision)
         else:
             self.forgotten = revision
         return [pair.key for pair in gone]
@@ -254,14 +254,14 @@ class KeyTable:
             if not keys:
                 del self._held[pair.holder]
 
-    def _bury(self, key: str, revision: Revision) -> None:
+    def _add_tombstone(self, key: str, revision: Revision) -> None:
         if self._tombstones.pop(key, None) is None:
-            insort(self._grave_keys, key)
+            insort(self._tombstone_keys, key)
         self._tombstones[key] = revision
         if len(self._tombstones) > TOMBSTONES_MAX:
             for oldest in list(islice(self._tombstones, TOMBSTONES_MAX // _FORGOTTEN_SHARE)):
                 self.forgotten = self._tombstones.pop(oldest)
-                del self._grave_keys[bisect_left(self._grave_keys, oldest)]
+                del self._tombstone_keys[bisect_left(self._tombstone_keys, oldest)]
 
     # Snapshot support (see ``snapshot_format``)
 
@@ -277,7 +277,7 @@ class KeyTable:
         """Restore tombstones from a snapshot, preserving their order."""
         self._tombstones.update(tombstones)
         for key, _ in tombstones:
-            insort(self._grave_keys, key)
+            insort(self._tombstone_keys, key)
 
     def restore_pair(self, pair: Pair) -> None:
         """Restore a pair from a snapshot without changing the table's revision."""

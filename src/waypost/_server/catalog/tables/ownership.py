@@ -46,7 +46,7 @@ _NOTHING: Final = Share("")
 class OwnerTable:
     """The owner and quota usage of every resource that was written by an identity."""
 
-    __slots__ = ("_things", "owned", "totals")
+    __slots__ = ("_resources", "owned", "totals")
 
     def __init__(self) -> None:
         self.owned: dict[Resource, Share] = {}
@@ -55,14 +55,14 @@ class OwnerTable:
         Do not mutate the values, because a snapshot may be reading them.
         """
         self.totals: dict[str, Share] = {}
-        self._things: dict[str, dict[Resource, None]] = {}
+        self._resources: dict[str, dict[Resource, None]] = {}
         """The resources of each identity, in the same order as in ``owned``."""
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
 
     def owns_any(self, name: str) -> bool:
-        return bool(self._things.get(name))
+        return bool(self._resources.get(name))
 
     def put(self, resource: Resource, share: Share) -> None:
         self.release(resource)
@@ -71,17 +71,17 @@ class OwnerTable:
         # Reuse one string object for the owner name in all entries, to save memory.
         share.owner = total.owner
         self.owned[resource] = share
-        self._things.setdefault(share.owner, {})[resource] = None
+        self._resources.setdefault(share.owner, {})[resource] = None
 
     def release(self, resource: Resource) -> None:
         share = self.owned.pop(resource, None)
         if share is not None:
             self.totals[share.owner].add(share, -1)
-            del self._things[share.owner][resource]
+            del self._resources[share.owner][resource]
 
     def release_all(self, name: str) -> list[Resource]:
         """Remove all of an identity's resources from the table, and return their keys."""
-        resources = list(self._things.pop(name, ()))
+        resources = list(self._resources.pop(name, ()))
         for resource in resources:
             del self.owned[resource]
         self.totals.pop(name, None)

@@ -101,7 +101,7 @@ STARTS_PER_S: Final = 1_000
 
 The limit prevents a burst of connections when many checks are assigned together.
 """
-RENEW_TTL: Final = "check-heard"
+RENEW_TTL: Final = "renew a TTL check"
 """The name of the RPC that forwards a TTL renewal to the node that runs the check.
 
 The request body is the check key.

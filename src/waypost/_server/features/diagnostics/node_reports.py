@@ -21,7 +21,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import WaypostError
 
-REPORT: Final = "report on itself"
+REPORT: Final = "node report"
 """The name of the peer call that returns a ``NodeReport``."""
 WAIT_S: Final = 0.3
 """The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
@@ -108,9 +108,8 @@ class NodeReports:
         node = self._node
         total = free = None
         if node.settings.data_dir:
-            with suppress(
-                OSError
-            ):  # This includes the timeout, so a hung disk cannot hide the rest.
+            # A timeout is an OSError too, so a hung disk cannot hide the other details.
+            with suppress(OSError):
                 async with asyncio.timeout(WAIT_S / 2):
                     total, _, free = await asyncio.to_thread(
                         shutil.disk_usage, node.settings.data_dir
