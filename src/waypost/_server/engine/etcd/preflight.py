@@ -6,6 +6,7 @@ finding describes one problem and, where possible, its fix.
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, new_ulid
@@ -49,14 +50,15 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
             )
     except WaypostError as error:
         return [f"The status check failed: {error.message.rstrip('.')}."]
-    for name, trial in (
+    trials: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
         ("transaction", lambda: _check_txn(client, scratch)),
         ("watch", lambda: _check_watch(client, scratch)),
         ("size", lambda: _check_size(client, scratch)),
         ("operations", lambda: _check_operations(client, scratch)),
         ("lease", lambda: _check_lease(client)),
         ("delete", lambda: client.delete(scratch, scratch[:-1] + b"0")),
-    ):
+    )
+    for name, trial in trials:
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 await trial()
