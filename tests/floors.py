@@ -44,7 +44,6 @@ NEEDS_FRAMEWORKS = "tests/system/integrations/test_asgi_hook.py"
 class Stage(NamedTuple):
     extras: tuple[str, ...]
     tests: tuple[str, ...]
-    """Paths below ``tests/``."""
     keywords: str
     """An expression for ``pytest -k``."""
     sync_backend: str
@@ -60,29 +59,31 @@ STAGES = (
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
-            "cli/test_main.py",
-            "cli/test_resolve.py",
-            "cli/test_messages.py",
-            "integrations",
-            "protocol",
-            "server/api/consul/test_filters.py",
-            "server/api/nacos/test_grpc.py",
-            "server/api/rest/test_connection.py",
-            "server/api/rest/test_routes.py",
-            "server/api/xds/test_server.py",
-            "server/pki",
-            "server/registry/test_history.py",
-            "server/registry/test_workload_logins.py",
+            "tests/system/api/test_xds_startup.py",
+            "tests/system/cli/test_main.py",
+            "tests/system/cli/test_messages.py",
+            "tests/system/cli/test_resolve.py",
+            "tests/system/integrations",
+            "tests/unit/integrations",
+            "tests/unit/protocol",
+            "tests/unit/server/api/consul/test_filters.py",
+            "tests/unit/server/api/nacos/test_grpc.py",
+            "tests/unit/server/api/rest/test_connection.py",
+            "tests/unit/server/api/rest/test_routes.py",
+            "tests/unit/server/api/xds/test_server.py",
+            "tests/unit/server/features/access/test_workload_logins.py",
+            "tests/unit/server/features/diagnostics/test_history.py",
+            "tests/unit/server/pki",
         ),
         # The first case expects the wording of a newer click, and the second needs the MCP SDK.
-        keywords="not polcy and not hook_admits_own_hosts",
+        keywords="not polcy and not hook_admits_only_own_hosts",
         sync_backend="zookeeper",
         workers=4,
     ),
     Stage(
         extras=("kubernetes", "mcp"),
-        tests=("integrations/test_mcp.py", "system/deploy/test_mcp_a2a.py"),
-        keywords="hook_admits_own_hosts or stays_with_its_replica",
+        tests=("tests/unit/integrations/test_mcp.py", "tests/interop/deploy/test_mcp_a2a.py"),
+        keywords="hook_admits_only_own_hosts or legacy_session_is_bound",
         sync_backend="kubernetes",
     ),
 )
@@ -163,8 +164,7 @@ def check_floors(python: Path, wheel: Path) -> None:
         # Old releases use APIs that Python has deprecated since.
         options = ("-W", "ignore::DeprecationWarning", "--numprocesses", str(stage.workers))
         selection = ("-m", "not prove", "-k", stage.keywords, "--ignore", NEEDS_FRAMEWORKS)
-        paths = (f"tests/{path}" for path in stage.tests)
-        run(python, *PYTEST, *options, *selection, *paths)
+        run(python, *PYTEST, *options, *selection, *stage.tests)
 
 
 def main(directory: Path) -> None:

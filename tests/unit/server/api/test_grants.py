@@ -232,7 +232,7 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "PUT txn": [Attempt("change", "txn", [each]) for each in PARTS],
     "PUT event/fire/{rest}": [Attempt("change", "event/fire/orders", "x")],
     "GET event/list": [Attempt("list", "event/list")],
-    # These need no grant. See registry/test_workload_logins.py.
+    # These need no grant. See features/access/test_workload_logins.py.
     **{operation: [] for operation in ("POST acl/login", "POST acl/logout", "GET acl/token/self")},
     # These describe the registry itself. Any grant for keys allows opening a lock session.
     **{
