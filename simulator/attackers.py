@@ -56,8 +56,8 @@ _PAUSE: Final[Ns] = 15 * MS
 _FINGERPRINT: Final = "ours"
 _CREDENTIALS: Final = (
     PeerCredentials(),
-    PeerCredentials(b"his", "another"),
-    PeerCredentials(b"his", _FINGERPRINT),
+    PeerCredentials(b"attacker", "another"),
+    PeerCredentials(b"attacker", _FINGERPRINT),
 )
 """Attacker credentials with no secret, another cluster's secret, and a stolen secret."""
 _OWNER, _THIEF, _REVOKED = _NAMES = ("owner", "thief", "revoked")
@@ -66,7 +66,7 @@ _SESSION: Final = session_of(_OWNER, "known")
 _INVITE: Final = b"known"
 
 
-class _Unawaited:
+class _IgnoredOutcome:
     """The owner of the writes whose results do not matter."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
@@ -80,7 +80,7 @@ class Attackers:
     """The attackers of one run, and the admin and client that they target."""
 
     def __init__(self, simulation: "Simulation") -> None:
-        self.overheard: list[MemberMessage | PeerFrame] = []
+        self.captured: list[MemberMessage | PeerFrame] = []
         self._simulation = simulation
         # The stream name is part of the seed, so renaming it would change every run with attackers.
         self._rng = stream(simulation.plan.seed, "strangers")
@@ -114,8 +114,8 @@ class Attackers:
         nid, credentials = self._rng.choice(others), self._rng.choice(_CREDENTIALS)
         require_secret(credentials, _FINGERPRINT)
         process.catalog.trust.validate_peer(nid, credentials.key, epoch.members)
-        if self.overheard and self._rng.random() < 0.5:
-            replayed = self._rng.choice(self.overheard)
+        if self.captured and self._rng.random() < 0.5:
+            replayed = self._rng.choice(self.captured)
             machine.receive(now, replace(replayed, source=nid, target=machine.nid))
         else:
             forged = replace(epoch, number=epoch.number + 1, members={nid: epoch.members[nid]})
@@ -126,7 +126,7 @@ class Attackers:
         if not process.catalog.trust.is_secured:
             allow = [PutIdentity(n, Grants(register=(n,)), sha256_of(n)) for n in _NAMES]
             first: list[Command] = [Secure(_FINGERPRINT), PutInvite(_INVITE, "", 60_000), *allow]
-            admin.offer(first, _Unawaited(), 1, "admin")
+            admin.offer(first, _IgnoredOutcome(), 1, "admin")
             return
         match choice(("owner", "replay", "steal", "forestall", "revoked", "invite")):
             case "owner" | "replay" as kind:
@@ -155,7 +155,7 @@ class Attackers:
     def _offer(self, process: Process, name: str, commands: list[Command], seq: int) -> None:
         principal = Principal(process.writes, sha256_of(name))
         principal.require(commands)
-        principal.offer(commands, self if name == _OWNER else _Unawaited(), seq, "known")
+        principal.offer(commands, self if name == _OWNER else _IgnoredOutcome(), seq, "known")
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         if request_id and not isinstance(outcomes[-1], Refused):

@@ -49,7 +49,7 @@ _KINDS = {
 class ClientEnvironment(Protocol):
     """The parts of the simulation that a client uses."""
 
-    def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
+    def call(self, at: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function at a given time."""
         ...
 
@@ -102,7 +102,7 @@ class SimulatedClient:
         recorder: "HistoryRecorder",
     ) -> None:
         self._number = number
-        self._gives_up_after = setting.patience
+        self._gives_up_after = setting.client_timeout
         # Faster retries than the disks can commit would build a backlog that never drains.
         self._timeout = ATTEMPT + 2 * setting.slow_sync
         self._machines = setting.members + setting.spares
@@ -207,7 +207,7 @@ class SimulatedClient:
         request = self._request
         if request is None or (request.client, request.seq) != (reply.client, reply.seq):
             return
-        if reply.what == "done":
+        if reply.outcome == "done":
             # Accept a response to any attempt, because all attempts are the same request.
             self._done(now, request, reply)
         elif request.kind == "read_stale" and request.attempt >= STALE_ATTEMPTS:

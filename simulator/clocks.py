@@ -56,7 +56,7 @@ class MachineClock:
         """Stop the clock."""
         self._segment = (now, self.read(now), 0)
 
-    def go(self, now: Ns) -> None:
+    def resume(self, now: Ns) -> None:
         """Resume the clock from where it stopped."""
         self._segment = (now, self.read(now), self._rate)
 
@@ -75,13 +75,13 @@ class VirtualTimers:
         """Return the current time in seconds."""
         return self._now() / 1e9
 
-    def call_soon(self, what: Callable[[], None], /) -> None:
+    def call_soon(self, callback: Callable[[], None], /) -> None:
         """Call a function after the current input has been handled."""
-        self._soon.append(what)
+        self._soon.append(callback)
 
-    def call_later(self, delay_s: float, what: Callable[[], None], /) -> "Planned":
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "Planned":
         """Call a function after a delay in seconds."""
-        planned = Planned(what)
+        planned = Planned(callback)
         self._call_later(max(int(delay_s * 1e9), FINEST), planned.do)
         return planned
 
@@ -94,14 +94,14 @@ class VirtualTimers:
 class Planned:
     """A scheduled callback that can be canceled before it runs."""
 
-    def __init__(self, what: Callable[[], None]) -> None:
-        self._what: Callable[[], None] | None = what
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback: Callable[[], None] | None = callback
 
     def cancel(self) -> None:
         """Cancel the call."""
-        self._what = None
+        self._callback = None
 
     def do(self) -> None:
         """Run the callback unless it was canceled."""
-        if self._what is not None:
-            self._what()
+        if self._callback is not None:
+            self._callback()

@@ -84,7 +84,7 @@ class _SeedSummary(msgspec.Struct, frozen=True):
     failed: str
 
 
-class _Summed(msgspec.Struct, frozen=True):
+class _RangeSummary(msgspec.Struct, frozen=True):
     """The JSON output for a range of seeds."""
 
     engine: str
@@ -94,7 +94,7 @@ class _Summed(msgspec.Struct, frozen=True):
     virtual_s: float
     wall_s: float
     seeds_per_s: float
-    slowest_rest_ms: float
+    slowest_convergence_ms: float
     failed: list[int]
     marks: dict[str, int]
 
@@ -108,9 +108,9 @@ def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
     outcome = run_plan(plan, details=True)
     failure = outcome.failure
     if is_json_chosen():
-        what = "" if failure is None else f"{failure.invariant}: {failure.what}"
+        reason = "" if failure is None else f"{failure.invariant}: {failure.description}"
         virtual = outcome.virtual_ns / 1e9
-        print_json(_SeedSummary(seed, engine, outcome.steps, virtual, outcome.trace, what))
+        print_json(_SeedSummary(seed, engine, outcome.steps, virtual, outcome.trace, reason))
     else:
         print(text(list(outcome.lines)) if trace else format_run(plan, outcome))
         print(f"\n{outcome.steps} steps, trace {outcome.trace}")
@@ -132,7 +132,7 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
     for outcome in outcomes:
         summary.add(outcome)
     wall = time.perf_counter() - began
-    summed = _Summed(
+    totals = _RangeSummary(
         engine,
         seeds.start,
         summary.seeds,
@@ -140,22 +140,22 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
         round(summary.virtual_ns / 1e9, 3),
         round(wall, 3),
         round(summary.seeds / wall, 2),
-        summary.slowest_rest_ns / 1e6,
+        summary.slowest_convergence_ns / 1e6,
         sorted(summary.failed),
         dict(sorted(summary.marks.items())),
     )
     if for_people:
-        _print_summary(summed)
+        _print_summary(totals)
     else:
-        print_json(summed)
-    for seed in summed.failed[:FAILURES_SHOWN]:
+        print_json(totals)
+    for seed in totals.failed[:FAILURES_SHOWN]:
         _report_failure(engine, seed, out)
-    return exits.NOT_AS_WANTED if summed.failed else exits.OK
+    return exits.NOT_AS_WANTED if totals.failed else exits.OK
 
 
 def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     """Shrink a failing seed, print its events and write its timeline."""
-    from simulator.report import format_run, picture
+    from simulator.report import format_run, render_page
     from simulator.run import run_plan
     from simulator.shrink import shrink
 
@@ -167,7 +167,7 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     small, outcome = shrink(plan, failure.invariant)
     out.mkdir(parents=True, exist_ok=True)
     page = out / f"waypost-{engine}-{seed}.html"
-    page.write_text(picture(small, outcome), encoding="utf-8")
+    page.write_text(render_page(small, outcome), encoding="utf-8")
     print(f"{format_run(small, outcome)}\n\nWrote the timeline to {page}.\n", file=sys.stderr)
 
 
@@ -195,13 +195,13 @@ def _with_progress(
             )
 
 
-def _print_summary(summed: _Summed) -> None:
+def _print_summary(totals: _RangeSummary) -> None:
     print_table(
         ["REACHED", "TIMES"],
-        [[name, f"{times:,}"] for name, times in summed.marks.items()],
-        f"Ran {summed.seeds} {summed.engine} seeds with {summed.steps:,} steps and "
-        f"{summed.virtual_s:,.0f} s of virtual time in {summed.wall_s:.1f} s "
-        f"({summed.seeds_per_s:.1f} seeds/s). The slowest run converged in "
-        f"{summed.slowest_rest_ms:.0f} ms. Failed seeds: {len(summed.failed)} "
-        f"{summed.failed[:10] or ''}",
+        [[name, f"{times:,}"] for name, times in totals.marks.items()],
+        f"Ran {totals.seeds} {totals.engine} seeds with {totals.steps:,} steps and "
+        f"{totals.virtual_s:,.0f} s of virtual time in {totals.wall_s:.1f} s "
+        f"({totals.seeds_per_s:.1f} seeds/s). The slowest run converged in "
+        f"{totals.slowest_convergence_ms:.0f} ms. Failed seeds: {len(totals.failed)} "
+        f"{totals.failed[:10] or ''}",
     )

@@ -107,7 +107,7 @@ class MemoryDrive:
         for index in sorted(self.snapshots)[:-RETAINED_SNAPSHOTS]:
             del self.snapshots[index]
 
-    def rot(self) -> str:
+    def corrupt(self) -> str:
         """Corrupt part of the durable log. Return a description, or "" if the log is empty."""
         image, choose = self.durable, self._choose
         entries = image.entries
@@ -123,13 +123,13 @@ class MemoryDrive:
             return f"the last {lost} entries and the promised ballot are lost"
         if kind == 1 or not entry.frame:
             entries[at] = Entry(entry.index, NO_BALLOT, 0, b"")
-            what = f"entry {entry.index} is unreadable"
+            description = f"entry {entry.index} is unreadable"
         else:
-            rotten = entry.frame[:-1] + bytes((entry.frame[-1] ^ 1,))
-            entries[at] = Entry(entry.index, entry.ballot, entry.kind, rotten)
-            what = f"the payload of entry {entry.index} is unreadable"
+            corrupted = entry.frame[:-1] + bytes((entry.frame[-1] ^ 1,))
+            entries[at] = Entry(entry.index, entry.ballot, entry.kind, corrupted)
+            description = f"the payload of entry {entry.index} is unreadable"
         image.faulty[entry.index] = None
-        return what
+        return description
 
     def _crash_while_writing(self, under_way: list[Write], *, power: bool) -> None:  # noqa: ARG002
         for write in under_way[: self._choose(len(under_way) + 1)]:
@@ -152,7 +152,7 @@ class WalDrive(MemoryDrive):
         self._node = node
         self._last_id = 0
         self._possible: list[Image] = []
-        self._is_rotten = False
+        self._is_corrupt = False
 
     def boot(self) -> Boot:
         """Recover the log from its files."""
@@ -167,9 +167,9 @@ class WalDrive(MemoryDrive):
             generate_id=self._generate_id,
         )
         self.notes += self._wal.notes
-        if not self._is_rotten:
+        if not self._is_corrupt:
             self._check(boot, None if newest is None else newest[0])
-        self._is_rotten = False
+        self._is_corrupt = False
         self.durable = Image.of(boot)
         self.newest = self.durable.copy()
         return boot
@@ -182,7 +182,7 @@ class WalDrive(MemoryDrive):
             self._wal.write(self.pending[:count])
         self._wal = None
 
-    def rot(self) -> str:
+    def corrupt(self) -> str:
         """Flip one bit in one of the last two segments, and return a description of the damage."""
         names = [name for name in self._disk.names() if name.endswith(".log")]
         if not names:
@@ -191,7 +191,7 @@ class WalDrive(MemoryDrive):
         used = len(self._disk.peek(name).rstrip(b"\0"))
         offset = self._choose(max(used, 1))
         self._disk.flip(name, offset, 1 << self._choose(8))
-        self._is_rotten = True
+        self._is_corrupt = True
         return f"a bit flipped in {name} at offset {offset}"
 
     def flush(self) -> None:

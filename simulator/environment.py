@@ -16,7 +16,7 @@ class MachineEnvironment(Protocol):
 
     now: Ns
 
-    def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
+    def call(self, at: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function at a given time."""
         ...
 
@@ -48,6 +48,6 @@ class MachineEnvironment(Protocol):
         """Handle a change in a node's role, leader or epoch."""
         ...
 
-    def log_event(self, what: str) -> None:
+    def log_event(self, text: str) -> None:
         """Add a line to the run's event log."""
         ...

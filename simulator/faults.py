@@ -28,15 +28,15 @@ class FaultTargets(Protocol):
     operator: Operator
     marks: Marks
 
-    def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
+    def call(self, at: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function at a given time."""
         ...
 
-    def until_healed(self, at: Ns, what: Callable[[Ns], None]) -> None:
+    def until_healed(self, at: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function at a given time, or when the faults stop, whichever comes first."""
         ...
 
-    def log_event(self, what: str) -> None:
+    def log_event(self, text: str) -> None:
         """Add a line to the run's event log."""
         ...
 
@@ -117,14 +117,13 @@ def _inject_into_machine(
             simulation.until_healed(until, lambda _: machine.set_disk_space(True))
         case "rot" if may_lose(simulation, machine):
             machine.end(power=True)
-            simulation.oracle.lost(machine.nid)
-            simulation.log_event(
-                f"{name} loses power for {ms} ms ({machine.drive.rot() or 'no entries to corrupt'})"
-            )
+            simulation.oracle.record_data_loss(machine.nid)
+            damage = machine.drive.corrupt() or "no entries to corrupt"
+            simulation.log_event(f"{name} loses power for {ms} ms ({damage})")
             _start_later(simulation, machine, until)
         case "wipe" if may_lose(simulation, machine):
             machine.end(power=True)
-            simulation.oracle.lost(machine.nid)
+            simulation.oracle.record_data_loss(machine.nid)
             simulation.new_node(machine)
             simulation.log_event(
                 f"{name} is wiped and will restart as node {machine.nid} in {ms} ms"
@@ -160,11 +159,11 @@ def _inject_into_clock(
     simulation.log_event(f"{machine.name}'s clock stops for {fault.span // MS} ms")
     machine.clock.stop(simulation.now)
 
-    def go(now: Ns) -> None:
-        machine.clock.go(now)
+    def resume(now: Ns) -> None:
+        machine.clock.resume(now)
         machine.clock_changed()
 
-    simulation.until_healed(until, go)
+    simulation.until_healed(until, resume)
 
 
 def _silence(
@@ -184,45 +183,49 @@ def _silence(
 def _inject_into_network(
     simulation: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine, until: Ns
 ) -> None:
-    network, here, there = simulation.network, machine.number, other.number
+    network, source, target = simulation.network, machine.number, other.number
     rest = [each.number for each in simulation.machines if each is not machine]
-    both: tuple[Link, ...] = ((here, there), (there, here))
-    what = f"{fault.span // MS} ms"
+    both: tuple[Link, ...] = ((source, target), (target, source))
+    duration = f"{fault.span // MS} ms"
     if fault.kind in ("clog", "slow"):
-        simulation.log_event(f"network fault {fault.kind} from m{here} to m{there} for {what}")
+        simulation.log_event(
+            f"network fault {fault.kind} from m{source} to m{target} for {duration}"
+        )
         if fault.kind == "clog":
-            simulation.until_healed(until, network.clog((here, there)))
+            simulation.until_healed(until, network.clog((source, target)))
         else:
-            simulation.until_healed(until, network.slow_down((here, there), fault.amount * MS))
+            simulation.until_healed(until, network.slow_down((source, target), fault.amount * MS))
         return
     links: tuple[Link, ...]
     match fault.kind:
         case "isolate":
-            links = tuple(link for n in rest for link in ((here, n), (n, here)))
+            links = tuple(link for n in rest for link in ((source, n), (n, source)))
         case "drop_inbound":
-            links = tuple((n, here) for n in rest)
+            links = tuple((n, source) for n in rest)
         case "drop_outbound":
-            links = tuple((here, n) for n in rest)
+            links = tuple((source, n) for n in rest)
         case "cut":
             links = both
         case "cut_one_way":
-            links = ((here, there),)
-        case "maroon":
+            links = ((source, target),)
+        case "minority":
             members = [
                 m.number for m in simulation.machines if m.nid in simulation.oracle.epoch.members
             ]
-            company = [n for n in members if n != here]
-            few = company[fault.amount % max(1, len(company)) :][: (len(members) - 1) // 2 - 1]
-            island = [here, *(few if fault.amount % 3 else ())]
-            shore = [n for n in range(len(simulation.machines)) if n not in island]
-            links = tuple(link for a in island for b in shore for link in ((a, b), (b, a)))
+            other_members = [n for n in members if n != source]
+            few = other_members[fault.amount % max(1, len(other_members)) :][
+                : (len(members) - 1) // 2 - 1
+            ]
+            minority = [source, *(few if fault.amount % 3 else ())]
+            outside = [n for n in range(len(simulation.machines)) if n not in minority]
+            links = tuple(link for a in minority for b in outside for link in ((a, b), (b, a)))
         case "bridge":
             links = tuple((a, b) for a in rest for b in rest if a != b)
         case _:
             side = [n for n in range(len(simulation.machines)) if fault.amount >> n & 1]
             far = [n for n in range(len(simulation.machines)) if n not in side]
             links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
-    simulation.log_event(f"network fault {fault.kind} (m{here}, m{there}) for {what}")
+    simulation.log_event(f"network fault {fault.kind} (m{source}, m{target}) for {duration}")
     if fault.amount % 2:
         simulation.refuse_links(
             links

@@ -128,8 +128,8 @@ class Machine:
         self._incarnation += 1
         self._marks.hit("start")
         drive = self.drive
-        history = self._oracle.starts(self.nid, drive.durable, drive.newest, boot.snap.index)
-        self._oracle.is_snapshot(self.nid, boot.snap)
+        history = self._oracle.check_boot(self.nid, drive.durable, drive.newest, boot.snap.index)
+        self._oracle.check_snapshot(self.nid, boot.snap)
         self.process = Process(
             self.nid,
             self.name,
@@ -153,7 +153,7 @@ class Machine:
         )
         process = self.process
         self.settle()  # This stops the process if the node was removed.
-        self._oracle.resumes(self.nid, process.applied)
+        self._oracle.check_resume(self.nid, process.applied)
         if self._first_epoch is not None and boot.epoch is None and boot.left is None:
             self.bootstrap(self._first_epoch)
         return True
@@ -171,7 +171,7 @@ class Machine:
         if self.process is not None:
             self.drive.flush()
             self._under_way = 0
-            self._oracle.synced(self.nid)
+            self._oracle.record_sync(self.nid)
             self._oracle.nodes[self.nid].served = self.process.applied
             self.end(power=False)
 
@@ -325,7 +325,7 @@ class Machine:
         """Queue a disk write from the process."""
         process = self.process
         assert process is not None
-        self._oracle.writes(process.history, write)
+        self._oracle.check_write(process.history, write)
         self.drive.pending.append(write)
         self._sync_later()
 
@@ -361,21 +361,21 @@ class Machine:
             self.end(power=False)
             return
         seq = self.drive.sync(self._under_way)
-        self._oracle.synced(self.nid)
+        self._oracle.record_sync(self.nid)
         self._under_way = 0
         # The disk keeps working while the process is paused, and notifies it after it resumes.
         self._sync_later()
         self._when_awake(now, incarnation, lambda at: self._persisted(at, seq))
 
-    def _when_awake(self, now: Ns, incarnation: int, what: Callable[[Ns], None]) -> None:
+    def _when_awake(self, now: Ns, incarnation: int, callback: Callable[[Ns], None]) -> None:
         if self.process is None or incarnation != self._incarnation:
             return
         if self.is_paused:
             self._environment.call(
-                now + 1_000_000, lambda at: self._when_awake(at, incarnation, what)
+                now + 1_000_000, lambda at: self._when_awake(at, incarnation, callback)
             )
         else:
-            what(now)
+            callback(now)
 
     def _persisted(self, now: Ns, seq: int) -> None:
         process = self.process
@@ -390,13 +390,13 @@ class Machine:
         self.is_sync_to_fail = False
         self._sync_max = min(self._sync_max, CALM_SYNC)
 
-    def later(self, at: Ns, what: Callable[[Ns, Process], None]) -> None:
+    def later(self, at: Ns, callback: Callable[[Ns, Process], None]) -> None:
         """Schedule a callback for the current process. It is dropped if the process exits."""
         incarnation = self._incarnation
 
         def do(now: Ns) -> None:
             assert self.process is not None
-            what(now, self.process)
+            callback(now, self.process)
             self.settle()
 
         self._environment.call(at, lambda now: self._when_awake(now, incarnation, do))
@@ -437,7 +437,7 @@ class Machine:
             # The age was measured on drifting clocks, so allow for the drift.
             age = self.clock.read(self._environment.now) - fresh
             timestamp = self._environment.now - age - age // _DRIFT_SHARE
-            self._oracle.is_fresh(self.nid, process.applied, timestamp)
+            self._oracle.check_freshness(self.nid, process.applied, timestamp)
 
     # The ProcessEnvironment interface
 
@@ -454,9 +454,9 @@ class Machine:
             self._environment.post(self.number, target, frame)
         return bool(incarnation)
 
-    def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
+    def call_later(self, delay: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function after a delay, unless the process has exited by then."""
-        self.later(self._environment.now + delay, lambda now, _: what(self.clock.read(now)))
+        self.later(self._environment.now + delay, lambda now, _: callback(self.clock.read(now)))
 
     @property
     def is_writing(self) -> bool:
@@ -467,7 +467,7 @@ class Machine:
         """Send a response to a client."""
         self._environment.respond(self.number, reply)
 
-    def world_now(self) -> Ns:
+    def simulation_time(self) -> Ns:
         """Return the simulation time."""
         return self._environment.now
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 LOADING_MAX: Final[Ns] = 600 * MS
 """Maximum time to load a snapshot. It spans several elections, so leaders can change meanwhile."""
-PATIENCE: Final[Ns] = 500 * MS
+RECEIPT_TIMEOUT: Final[Ns] = 500 * MS
 """How long a sender waits for a receipt before it reports the transfer as failed."""
 
 
@@ -82,7 +82,7 @@ class Snapshots:
             local = machine.clock.read(now)
             process.at(local).snapshot_sent(local, target, index, ok=False)
 
-        machine.later(self._environment.now + PATIENCE, give_up)
+        machine.later(self._environment.now + RECEIPT_TIMEOUT, give_up)
 
     def stage(self, parcel: SentSnapshot) -> None:
         """Store a snapshot from another machine, unless another snapshot is in progress."""

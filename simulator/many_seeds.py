@@ -24,7 +24,7 @@ class Summary(msgspec.Struct):
     seeds: int = 0
     steps: int = 0
     virtual_ns: int = 0
-    slowest_rest_ns: int = 0
+    slowest_convergence_ns: int = 0
     failed: list[int] = []
     marks: dict[str, int] = {}
 
@@ -33,7 +33,7 @@ class Summary(msgspec.Struct):
         self.seeds += 1
         self.steps += outcome.steps
         self.virtual_ns += outcome.virtual_ns
-        self.slowest_rest_ns = max(self.slowest_rest_ns, outcome.rest_ns)
+        self.slowest_convergence_ns = max(self.slowest_convergence_ns, outcome.convergence_ns)
         if outcome.failure is not None:
             self.failed.append(outcome.seed)
         marks = Marks()

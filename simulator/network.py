@@ -114,10 +114,10 @@ class Network:
         """Add latency to a link and return a function that removes it."""
         self._slow[link] = self._slow.get(link, 0) + by
 
-        def quicken(_: Ns) -> None:
+        def restore_latency(_: Ns) -> None:
             self._slow[link] -= by
 
-        return quicken
+        return restore_latency
 
     def calm(self) -> None:
         """Stop random losses, duplicates and long delays."""

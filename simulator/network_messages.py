@@ -72,7 +72,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     client: int
     seq: int
     attempt: int
-    what: str
+    outcome: str
     """The outcome: ``done``, ``refused`` (definitely no effect) or ``unknown``."""
     index: Index = 0
     result: str = ""

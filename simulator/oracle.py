@@ -86,7 +86,7 @@ class Oracle:
 
     # Disks
 
-    def starts(self, nid: Nid, durable: Image, newest: Image, applied: Index) -> ProcessHistory:
+    def check_boot(self, nid: Nid, durable: Image, newest: Image, applied: Index) -> ProcessHistory:
         """Check the recovered disk state of a starting process, and return its new history."""
         known = self.nodes.get(nid)
         if known is None:
@@ -102,7 +102,7 @@ class Oracle:
                 self._match(nid, entry)
         return ProcessHistory(nid, applied, applied, applied, 0, {})
 
-    def resumes(self, nid: Nid, applied: Index) -> None:
+    def check_resume(self, nid: Nid, applied: Index) -> None:
         """Check the state that a restarted node serves before any peer has contacted it."""
         known = self.nodes[nid]
         if applied < known.served and not known.has_lost:
@@ -110,12 +110,12 @@ class Oracle:
                 "restart", f"Node {nid} stopped at entry {known.served} but resumed at {applied}."
             )
 
-    def lost(self, nid: Nid) -> None:
+    def record_data_loss(self, nid: Nid) -> None:
         """Record that a node's disk has lost durable data."""
         if nid in self.nodes:
             self.nodes[nid].has_lost = True
 
-    def synced(self, nid: Nid) -> None:
+    def record_sync(self, nid: Nid) -> None:
         """Record that a node's writes have become durable."""
         known = self.nodes[nid]
         durable = known.durable
@@ -123,7 +123,7 @@ class Oracle:
         if durable.entries and durable.entries[-1].frame:
             self._match(nid, durable.entries[-1])
 
-    def writes(self, history: ProcessHistory, write: Write) -> None:
+    def check_write(self, history: ProcessHistory, write: Write) -> None:
         """Check a write that a node submits to its disk, and add it to ``newest``."""
         nid = history.nid
         if write.seq != history.seq + 1:
@@ -152,7 +152,7 @@ class Oracle:
         if write.epoch is not None:
             self._check_start(nid, image, started, write.epoch)
         if write.snap is not None:
-            self.is_snapshot(nid, write.snap)
+            self.check_snapshot(nid, write.snap)
 
     def _holds(self, image: Image, index: Index) -> bool:
         return index <= len(self.shadow) and image.chain_at(index) == self.shadow[index - 1].chain
@@ -171,7 +171,7 @@ class Oracle:
             raise Violation(
                 "monotone", f"Node {nid} started epoch {epoch.number} after {before.number}."
             )
-        self.is_epoch(nid, epoch)
+        self.check_epoch(nid, epoch)
         seal = epoch.first - 1
         if image.snap.index < seal and not self._holds(image, seal):
             raise Violation(
@@ -184,7 +184,7 @@ class Oracle:
                 f"old log, which ends at {image.last}.",
             )
 
-    def is_epoch(self, nid: Nid, epoch: Epoch) -> None:
+    def check_epoch(self, nid: Nid, epoch: Epoch) -> None:
         """Check that a node's epoch matches the committed epoch with the same number."""
         known = self.epochs.get(epoch.number)
         if known is not epoch and known != epoch:
@@ -192,7 +192,7 @@ class Oracle:
 
     # Messages
 
-    def sends(self, nid: Nid, message: CoreMessage) -> None:
+    def check_message(self, nid: Nid, message: CoreMessage) -> None:
         """Check that the state reported by a message is durable on the sender."""
         durable = self.nodes[nid].durable
         ballot = message.ballot
@@ -244,7 +244,7 @@ class Oracle:
 
     # Roles
 
-    def leads(self, nid: Nid, ballot: Ballot) -> None:
+    def check_leader(self, nid: Nid, ballot: Ballot) -> None:
         """Check a node's report that it is the leader of ``ballot``."""
         first = self.leaders.get(ballot)
         if first == nid:
@@ -265,8 +265,8 @@ class Oracle:
                 break
         image = self.nodes[nid].newest
         if committed > image.snap.index and not self._holds(image, committed):
-            is_rotten = committed <= image.last and image.chain_at(committed) == UNKNOWN_CHAIN
-            if not is_rotten:
+            is_corrupt = committed <= image.last and image.chain_at(committed) == UNKNOWN_CHAIN
+            if not is_corrupt:
                 raise Violation(
                     "election",
                     f"Node {nid} became the leader of {ballot} without the committed entries up "
@@ -275,7 +275,9 @@ class Oracle:
 
     # The log
 
-    def hands_out(self, now: Ns, history: ProcessHistory, entry: Entry, ballot: Ballot) -> None:
+    def check_delivery(
+        self, now: Ns, history: ProcessHistory, entry: Entry, ballot: Ballot
+    ) -> None:
         """Check a committed entry that a member delivers.
 
         ``ballot`` is the node's current ballot, which is at least the ballot that committed the
@@ -298,7 +300,9 @@ class Oracle:
                 f"entry of {first.ballot} was committed there.",
             )
 
-    def applies(self, history: ProcessHistory, index: Index, payload: bytes | memoryview) -> None:
+    def check_batch(
+        self, history: ProcessHistory, index: Index, payload: bytes | memoryview
+    ) -> None:
         """Check that the applied batch is the next batch in the shadow log."""
         following = history.applied + 1
         while following < index and not _is_batch(self.shadow[following - 1]):
@@ -356,7 +360,7 @@ class Oracle:
                 f"only {holders} of {len(epoch.members)} members.",
             )
 
-    def moved(self, history: ProcessHistory, commit: Index) -> None:
+    def check_commit_index(self, history: ProcessHistory, commit: Index) -> None:
         """Check that a node's commit index has not decreased."""
         if commit < history.commit:
             raise Violation(
@@ -367,7 +371,7 @@ class Oracle:
 
     # Reads and freshness
 
-    def is_fresh(self, nid: Nid, applied: Index, timestamp: Ns) -> None:
+    def check_freshness(self, nid: Nid, applied: Index, timestamp: Ns) -> None:
         """Check a node's report that its state includes all that was committed at ``timestamp``."""
         committed = self.commit_at(timestamp)
         if applied < committed:
@@ -377,7 +381,7 @@ class Oracle:
                 f"index was {committed}, but it has only applied {applied}.",
             )
 
-    def is_read(self, nid: Nid, applied: Index, committed: Index) -> None:
+    def check_read(self, nid: Nid, applied: Index, committed: Index) -> None:
         """Check that a linearizable read includes everything committed before it started."""
         if applied < committed:
             raise Violation(
@@ -388,7 +392,7 @@ class Oracle:
 
     # Snapshots
 
-    def is_snapshot(self, nid: Nid, snap: SnapshotMeta) -> None:
+    def check_snapshot(self, nid: Nid, snap: SnapshotMeta) -> None:
         """Check that a snapshot agrees with the shadow log."""
         if 0 < snap.index <= self.commit:
             entry = self.shadow[snap.index - 1]

@@ -32,7 +32,7 @@ FaultKind = Literal[
     "cut",  # The link between two machines fails in both directions.
     "cut_one_way",
     "split",  # The network splits in two. `amount` is the bit mask of one side.
-    "maroon",  # The machine is partitioned off with a minority of the members.
+    "minority",  # The machine is partitioned off with a minority of the members.
     "bridge",  # The other machines can reach this machine, but not each other.
     "clog",  # A link buffers its messages and delivers them when the fault ends.
     "slow",  # A link's latency increases by `amount` ms.
@@ -63,7 +63,7 @@ _WEIGHTS: Final[dict[FaultKind, int]] = {
     "cut": 4,
     "cut_one_way": 4,
     "split": 5,
-    "maroon": 8,
+    "minority": 8,
     "bridge": 3,
     "clog": 4,
     "slow": 3,
@@ -92,7 +92,7 @@ _CHURN: Final[tuple[FaultKind, ...]] = (
     "cut",
     "cut_one_way",
     "split",
-    "maroon",
+    "minority",
     "clog",
     "stall",
     "silence",
@@ -209,7 +209,7 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
     """How many entries a core keeps from before a snapshot."""
     window_bytes: int
     append_bytes: int
-    patience: Ns
+    client_timeout: Ns
     """How long a client waits for a response before it gives up."""
     real_wal: bool
     """True if nodes run the production write-ahead log on simulated disks."""
@@ -283,7 +283,7 @@ def _generate_setting(rng: Random, engine: Engine, pace: Pace) -> Setting:
         trailing=rng.choice((0, 4, 16, 10_000)),
         window_bytes=rng.choice((500, 4_000, 4 << 20)),
         append_bytes=rng.choice((300, 256 << 10)),
-        patience=rng.choice((200, 600, 600, 100_000)) * MS,
+        client_timeout=rng.choice((200, 600, 600, 100_000)) * MS,
         real_wal=rng.random() < 0.12,
         encodes=rng.random() < 0.2,
         heals="core" if rng.random() < 0.25 else "all",

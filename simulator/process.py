@@ -69,7 +69,7 @@ class ProcessEnvironment(Protocol):
         """Send a frame to another node. Return False if there is no connection."""
         ...
 
-    def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
+    def call_later(self, delay: Ns, callback: Callable[[Ns], None]) -> None:
         """Call a function after a delay, unless the process has exited by then."""
         ...
 
@@ -98,7 +98,7 @@ class ProcessEnvironment(Protocol):
         """Start writing a snapshot, and call ``snapshot_saved`` once it is durable."""
         ...
 
-    def world_now(self) -> Ns:
+    def simulation_time(self) -> Ns:
         """Return the simulation time, which only the oracle may use."""
         ...
 
@@ -195,7 +195,7 @@ class Process:
             settings=settings,
         )
         self.member.watch = self._watch
-        self.driver = Driver(self.member, self, self, applied=boot.snap.index, pump=_nothing_more)
+        self.driver = Driver(self.member, self, self, applied=boot.snap.index, pump=_no_extra_work)
 
     @property
     def catalog(self) -> Catalog:
@@ -280,22 +280,22 @@ class Process:
         """Let the oracle check a step of the member."""
         oracle, history = self._oracle, self.history
         if step.restore is not None:
-            oracle.is_snapshot(self.nid, step.restore)
+            oracle.check_snapshot(self.nid, step.restore)
             history.handed = step.restore.index
         for done in step.done:
             oracle.requests.on_response(history, done)
         if step.entries:
-            status, now = self.member.status, self._environment.world_now()
+            status, now = self.member.status, self._environment.simulation_time()
             for entry in step.entries:
-                oracle.hands_out(now, history, entry, status.ballot)
-            oracle.moved(history, status.commit)
+                oracle.check_delivery(now, history, entry, status.ballot)
+            oracle.check_commit_index(history, status.commit)
         for request_id, index in step.reads:
-            oracle.requests.confirms(
+            oracle.requests.on_read_confirmed(
                 history, request_id, index, self._pending_reads.pop(request_id)
             )
         for request_id in step.reads_failed:
             del self._pending_reads[request_id]
-            oracle.requests.fails_read(history, request_id)
+            oracle.requests.on_read_failed(history, request_id)
 
     # The driver's environment
 
@@ -303,7 +303,7 @@ class Process:
         """Send messages to other nodes."""
         for target, message in messages:
             if type(message) is InEpoch:
-                self._oracle.sends(self.nid, message.message)
+                self._oracle.check_message(self.nid, message.message)
             self._environment.send(target, message)
 
     def write(self, write: Write) -> None:
@@ -335,10 +335,10 @@ class Process:
     def moved(self, status: MemberStatus) -> None:
         """Check a change of role, leader or epoch with the oracle, and report it."""
         if status.role == "leader":
-            self._oracle.leads(self.nid, status.ballot)
+            self._oracle.check_leader(self.nid, status.ballot)
         if status.epoch.number:
-            self._oracle.is_epoch(self.nid, status.epoch)
-        self._oracle.moved(self.history, status.commit)
+            self._oracle.check_epoch(self.nid, status.epoch)
+        self._oracle.check_commit_index(self.history, status.commit)
         self._environment.observe(status)
 
     def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
@@ -377,10 +377,10 @@ class Process:
         self.requests.serve_parked()
         self._maybe_snapshot()
 
-    def _call_later(self, delay: Ns, what: Callable[[], None]) -> None:
+    def _call_later(self, delay: Ns, callback: Callable[[], None]) -> None:
         def do(now: Ns) -> None:
             self.now = now
-            what()
+            callback()
 
         self._environment.call_later(delay, do)
 
@@ -445,7 +445,7 @@ class Process:
     def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
         """Apply a committed batch, notify watchers, and check its effects with the oracle."""
         oracle, replica = self._oracle, self._replica
-        oracle.applies(self.history, index, payload)
+        oracle.check_batch(self.history, index, payload)
         applied = replica.committed(index, payload, request_id)
         self.is_publishing = True
         self.watches.publish(applied.entry)
@@ -473,7 +473,7 @@ class Process:
         data = b"".join(dump(self.catalog))
         self._oracle.effects.state(self.nid, index, data)
         snap, _ = self.driver.capture()
-        self._oracle.is_snapshot(self.nid, snap)
+        self._oracle.check_snapshot(self.nid, snap)
         self._is_snapshotting = True
         self._snapshot_at = index
         self._environment.take_snapshot(snap, data)
@@ -484,7 +484,7 @@ class Process:
             self.snapshot()
 
 
-def _nothing_more() -> bool:
+def _no_extra_work() -> bool:
     """Return False, because the simulator has no extra work between steps."""
     return False
 

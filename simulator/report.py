@@ -1,7 +1,7 @@
 """Render a run as a text event log or an HTML timeline."""
 
 from simulator.checkers.operations import text as operation_text
-from simulator.checkers.timeline import Mark, draw
+from simulator.checkers.timeline import Mark, render_timeline
 from simulator.plan import MS, Plan
 from simulator.run import Outcome
 from simulator.trace import text
@@ -24,7 +24,10 @@ def format_run(plan: Plan, outcome: Outcome) -> str:
         text([line for line in outcome.lines if not line.is_detail][-LINES_MAX:]),
     ]
     if failure is not None:
-        parts += ["", f"{outcome.virtual_ns / 1e6:10.3f} ms  {failure.invariant}: {failure.what}"]
+        parts += [
+            "",
+            f"{outcome.virtual_ns / 1e6:10.3f} ms  {failure.invariant}: {failure.description}",
+        ]
         if failure.verdict is not None:
             parts += [f"               {operation_text(op)}" for op in failure.verdict.culprits]
         if failure.where:
@@ -32,13 +35,13 @@ def format_run(plan: Plan, outcome: Outcome) -> str:
     return "\n".join(parts)
 
 
-def picture(plan: Plan, outcome: Outcome) -> str:
+def render_page(plan: Plan, outcome: Outcome) -> str:
     """Return a run's history and cluster events as an HTML page."""
     failure = outcome.failure
-    what = "converged" if failure is None else f"{failure.invariant}: {failure.what}"
-    return draw(
-        f"seed {plan.seed}, {plan.setting.engine}: {what}",
+    result = "converged" if failure is None else f"{failure.invariant}: {failure.description}"
+    return render_timeline(
+        f"seed {plan.seed}, {plan.setting.engine}: {result}",
         outcome.history,
         None if failure is None else failure.verdict,
-        [Mark(line.at, line.what) for line in outcome.lines if not line.is_detail],
+        [Mark(line.at, line.text) for line in outcome.lines if not line.is_detail],
     )

@@ -66,7 +66,7 @@ class RequestCheck:
             )
         self._commits_left[payload] = commits_left - 1
 
-    def confirms(
+    def on_read_confirmed(
         self, history: ProcessHistory, request_id: RequestId, index: Index, committed: Index
     ) -> None:
         """Check a read index against ``committed``, the commit index when the read started."""
@@ -78,7 +78,7 @@ class RequestCheck:
                 "was already committed when the read arrived.",
             )
 
-    def fails_read(self, history: ProcessHistory, request_id: RequestId) -> None:
+    def on_read_failed(self, history: ProcessHistory, request_id: RequestId) -> None:
         """Record that a read has failed."""
         _completed(history, request_id)
 

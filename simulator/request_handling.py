@@ -82,7 +82,7 @@ class Requests:
     def read_confirmed(self, request: Request, committed: Index) -> None:
         """Respond to a confirmed read. ``committed`` is the commit index when it started."""
         self._reading -= 1
-        self._oracle.is_read(self._process.nid, self._process.applied, committed)
+        self._oracle.check_read(self._process.nid, self._process.applied, committed)
         self._serve(request)
 
     def read_refused(self, request: Request) -> None:
@@ -104,9 +104,9 @@ class Requests:
     def _serve(self, request: Request) -> None:
         self._reply(read_at(self._process.catalog, request, self._process.applied))
 
-    def _refuse(self, request: Request, what: str) -> None:
+    def _refuse(self, request: Request, outcome: str) -> None:
         leader = self._process.member.status.leader
-        self._reply(Reply(request.client, request.seq, request.attempt, what, leader=leader))
+        self._reply(Reply(request.client, request.seq, request.attempt, outcome, leader=leader))
 
 
 class LinearRead:

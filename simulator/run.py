@@ -34,7 +34,7 @@ class Failure(msgspec.Struct, frozen=True):
     """A violated invariant and a description of the violation."""
 
     invariant: str
-    what: str
+    description: str
     where: str = ""
     """The traceback, if the failure is an exception."""
     verdict: Verdict | None = None
@@ -47,7 +47,7 @@ class Outcome(msgspec.Struct, frozen=True):
     engine: Engine
     steps: int
     virtual_ns: int
-    rest_ns: int
+    convergence_ns: int
     """How long the cluster took to converge, or 0 if it did not."""
     trace: str
     """A hash of everything that happened."""
@@ -71,7 +71,7 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
     try:
         simulation.run()
     except Violation as violation:
-        failure = Failure(violation.invariant, violation.what)
+        failure = Failure(violation.invariant, violation.description)
     except (AssertionError, WaypostError, LookupError, TypeError, ValueError) as error:
         # A node should never raise an exception, so any exception fails the run.
         failure = Failure(f"raised {type(error).__name__}", str(error), traceback.format_exc())
@@ -86,7 +86,7 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
         engine=plan.setting.engine,
         steps=simulation.trace.steps,
         virtual_ns=simulation.now,
-        rest_ns=simulation.rest,
+        convergence_ns=simulation.convergence_ns,
         trace=simulation.trace.digest,
         marks=simulation.marks.counts,
         failure=failure,

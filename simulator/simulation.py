@@ -53,14 +53,14 @@ ELECTION: Ns = 150 * MS
 # Deadlines for electing a leader and for converging after the faults stop. Election timeouts may
 # have grown during the faults, and a candidate waits up to twice its timeout.
 LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
-REST_WITHIN: Ns = 6 * LONGEST * ELECTION
+CONVERGED_WITHIN: Ns = 6 * LONGEST * ELECTION
 SLOW_SYNCS = 20
 """How many syncs of a slow disk are added to those deadlines.
 
 An epoch change, an election and a write each take up to three writes in a row, and each write may
 wait for the previous sync.
 """
-PATIENT_EVERY = 8
+AWAIT_ABANDONED_EVERY = 8
 """One run in this many also waits for responses to abandoned requests."""
 RESPONSE_DEADLINE_NS: Ns = HOLD_NS + 2 * RESPONSE_TIMEOUT_NS
 """Deadline for responding to an abandoned request. It covers the hold time and two timeouts."""
@@ -81,7 +81,7 @@ class Simulation:
         self.marks = Marks()
         self.trace = Trace(details=details)
         self.recorder = HistoryRecorder()
-        self.rest: Ns = 0
+        self.convergence_ns: Ns = 0
         """How long the cluster took to converge after the faults stopped."""
         self._events: list[tuple[Ns, int, Call]] = []
         self._planned = 0
@@ -143,20 +143,20 @@ class Simulation:
 
     # Time
 
-    def call(self, at: Ns, what: Call) -> None:
+    def call(self, at: Ns, callback: Call) -> None:
         """Call a function at a given time."""
         self._planned += 1
-        heapq.heappush(self._events, (at, self._planned, what))
+        heapq.heappush(self._events, (at, self._planned, callback))
 
-    def until_healed(self, at: Ns, what: Call) -> None:
+    def until_healed(self, at: Ns, callback: Call) -> None:
         """Call a function at a given time, or when the faults stop, whichever comes first."""
         self._planned += 1
         number = self._planned
-        self._endings[number] = what
+        self._endings[number] = callback
 
         def end(now: Ns) -> None:
             if self._endings.pop(number, None) is not None:
-                what(now)
+                callback(now)
 
         self.call(at, end)
 
@@ -178,10 +178,10 @@ class Simulation:
         self.call(self.plan.horizon, self._heal)
         events = self._events
         while events and not self._is_over:
-            self.now, _, what = heapq.heappop(events)
-            what(self.now)
+            self.now, _, callback = heapq.heappop(events)
+            callback(self.now)
             if self.trace.steps > STEPS_MAX:
-                raise Violation("rest", f"The run exceeded {STEPS_MAX} steps.")
+                raise Violation("convergence", f"The run exceeded {STEPS_MAX} steps.")
         for watcher in self.watchers:
             watcher.catch_up()
         self._compare()
@@ -193,7 +193,7 @@ class Simulation:
     def post(self, source: int, target: Nid, parcel: object) -> None:
         """Send a message to the machine of node ``target``."""
         if self._attackers is not None and isinstance(parcel, MemberMessage | PeerFrame):
-            self._attackers.overheard.append(parcel)
+            self._attackers.captured.append(parcel)
         home = self._machine_of_node.get(target)
         if home is not None:
             self.network.send(self.now, source, home, parcel)
@@ -252,7 +252,7 @@ class Simulation:
         if not machine.start():
             if not may_lose(self, machine):
                 raise Violation("recovery", f"{machine.name} cannot start from its disk.")
-            self.oracle.lost(machine.nid)
+            self.oracle.record_data_loss(machine.nid)
             self.new_node(machine)
             machine.start()
         for other in self.machines:
@@ -261,10 +261,10 @@ class Simulation:
 
     def restore_links(self, links: Iterable[Link]) -> None:
         """Restore connections, unless another fault still cuts them."""
-        for here, there in links:
-            if self.network.is_cut(here, there) or self.network.is_cut(there, here):
+        for source, target in links:
+            if self.network.is_cut(source, target) or self.network.is_cut(target, source):
                 continue
-            machine, other = self.machines[here], self.machines[there]
+            machine, other = self.machines[source], self.machines[target]
 
             def connect(now: Ns, machine: Machine = machine, other: Machine = other) -> None:
                 if other.is_up:
@@ -274,17 +274,17 @@ class Simulation:
 
     def ended(self, machine: Machine) -> None:
         """Report a process exit to most of the other nodes, as a refused connection."""
-        there = machine.number
-        seeing = [other.number for other in self.machines if self._rng.random() < 0.8]
-        self.refuse_links([(here, there) for here in seeing if here != there])
+        target = machine.number
+        notified = [other.number for other in self.machines if self._rng.random() < 0.8]
+        self.refuse_links([(source, target) for source in notified if source != target])
 
     def refuse_links(self, links: Iterable[Link]) -> None:
         """Refuse connections on these links, as happens after a process exit or at a firewall."""
-        for here, there in links:
-            if self.network.is_cut(here, there) or self.network.is_cut(there, here):
+        for source, target in links:
+            if self.network.is_cut(source, target) or self.network.is_cut(target, source):
                 continue
             self.marks.hit("connection refused")
-            machine, nid = self.machines[here], self.machines[there].nid
+            machine, nid = self.machines[source], self.machines[target].nid
             miss = partial(machine.connection_changed, nid=nid, is_gone=True)
             self.call(self.now + self._rng.randrange(1, 4 * MS), miss)
 
@@ -295,13 +295,13 @@ class Simulation:
         machine.end(power=False)
         machine.is_gone = True
 
-        def return_as_another(_: Ns) -> None:
+        def rejoin_as_new_node(_: Ns) -> None:
             if machine.is_gone and may_lose(self, machine):
-                self.oracle.lost(machine.nid)
+                self.oracle.record_data_loss(machine.nid)
                 self.new_node(machine)
                 self.start(machine)
 
-        self.call(self.now + 100 * MS, return_as_another)
+        self.call(self.now + 100 * MS, rejoin_as_new_node)
 
     def status_changed(self, machine: Machine, status: MemberStatus) -> None:
         """Count and log a change of role, leader or epoch."""
@@ -311,9 +311,9 @@ class Simulation:
             f"{status.epoch.number}{'' if status.started else ' (not started)'}"
         )
 
-    def log_event(self, what: str) -> None:
+    def log_event(self, text: str) -> None:
         """Add a line to the run's event log."""
-        self.trace.add(self.now, what)
+        self.trace.add(self.now, text)
 
     def _watch(self, now: Ns) -> None:
         for watcher in self.watchers:
@@ -357,7 +357,7 @@ class Simulation:
         count = self.plan.setting.clients
         probe = SimulatedClient(
             count,
-            structs.replace(self.plan.setting, patience=FOREVER),
+            structs.replace(self.plan.setting, client_timeout=FOREVER),
             [Task(now + MS, count, "register", 0, 0, self._survivors[0].number)],
             stream(self.plan.seed, "probe"),
             self,
@@ -366,7 +366,7 @@ class Simulation:
         )
         self.clients.append(probe)
         probe.start()
-        self.call(now + CHECK_EVERY, self._check_rest)
+        self.call(now + CHECK_EVERY, self._check_convergence)
 
     def _is_sealing(self) -> bool:
         """Return True if a Seal may still commit, so the next epoch may need any machine."""
@@ -407,31 +407,38 @@ class Simulation:
                 continue
             for other in self._survivors:
                 # A machine with a one-way link can disrupt the cluster but cannot help it.
-                here, there = machine.number, other.number
-                links = [(here, there), (there, here)]
+                source, target = machine.number, other.number
+                links = [(source, target), (target, source)]
                 self.network.cut_links(self._rng.choice((links, links[:1], links[1:])))
 
-    def _check_rest(self, now: Ns) -> None:
+    def _check_convergence(self, now: Ns) -> None:
         """Check whether the cluster has converged."""
         since = now - self.plan.horizon
         slack = SLOW_SYNCS * self.plan.setting.slow_sync
         why = unconverged_reason(self._survivors, self.clients, self.oracle, is_slow=slack > 0)
         if not why:
-            self.rest = self.rest or since
-            owed = pending_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
-            if not owed:
+            self.convergence_ns = self.convergence_ns or since
+            unanswered = (
+                pending_requests(self._survivors)
+                if self.plan.seed % AWAIT_ABANDONED_EVERY == 0
+                else ""
+            )
+            if not unanswered:
                 self._is_over = True
                 return
-            if since > self.rest + RESPONSE_DEADLINE_NS + slack:
-                raise Violation("response", f"{since // MS} ms after the faults stopped, {owed}.")
+            if since > self.convergence_ns + RESPONSE_DEADLINE_NS + slack:
+                raise Violation(
+                    "response", f"{since // MS} ms after the faults stopped, {unanswered}."
+                )
         leading = leaders(self._survivors, self.oracle)
         if since > LEADER_WITHIN + slack and leading != 1:
             raise Violation(
-                "rest", f"{since // MS} ms after the faults stopped, there are {leading} leaders."
+                "convergence",
+                f"{since // MS} ms after the faults stopped, there are {leading} leaders.",
             )
-        if since > REST_WITHIN + slack and not self.rest:
-            raise Violation("rest", f"{since // MS} ms after the faults stopped, {why}.")
-        self.call(now + CHECK_EVERY, self._check_rest)
+        if since > CONVERGED_WITHIN + slack and not self.convergence_ns:
+            raise Violation("convergence", f"{since // MS} ms after the faults stopped, {why}.")
+        self.call(now + CHECK_EVERY, self._check_convergence)
 
     # The end
 

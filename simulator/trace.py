@@ -17,7 +17,7 @@ class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One line of the event log."""
 
     at: Ns
-    what: str
+    text: str
     is_detail: bool
     """True for individual messages, which the short event log omits."""
 
@@ -31,17 +31,17 @@ class Trace:
         self._details = details
         self._hash = blake2b(digest_size=8)
 
-    def step(self, at: Ns, where: int, what: object) -> None:
+    def step(self, at: Ns, where: int, event: object) -> None:
         """Record an event at a machine or a client."""
         self.steps += 1
-        self._hash.update(_encoder.encode((at, where, what)))
+        self._hash.update(_encoder.encode((at, where, event)))
         if self._details:
-            self.lines.append(Line(at, f"  {where} <- {what}", True))
+            self.lines.append(Line(at, f"  {where} <- {event}", True))
 
-    def add(self, at: Ns, what: str) -> None:
+    def add(self, at: Ns, text: str) -> None:
         """Add a line to the event log."""
-        self._hash.update(what.encode())
-        self.lines.append(Line(at, what, False))
+        self._hash.update(text.encode())
+        self.lines.append(Line(at, text, False))
 
     @property
     def digest(self) -> str:
@@ -51,4 +51,4 @@ class Trace:
 
 def text(lines: list[Line]) -> str:
     """Format event log lines as text with timestamps."""
-    return "\n".join(f"{line.at / 1e6:10.3f} ms  {line.what}" for line in lines)
+    return "\n".join(f"{line.at / 1e6:10.3f} ms  {line.text}" for line in lines)

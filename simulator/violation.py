@@ -4,7 +4,7 @@
 class Violation(AssertionError):
     """Raised when an invariant is violated. Only the simulator raises and catches it."""
 
-    def __init__(self, invariant: str, what: str) -> None:
-        super().__init__(f"{invariant}: {what}")
+    def __init__(self, invariant: str, description: str) -> None:
+        super().__init__(f"{invariant}: {description}")
         self.invariant = invariant
-        self.what = what
+        self.description = description

@@ -85,8 +85,8 @@ class _Returns:
     """Finds the highest index among the operations that had returned by a given time."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
-        known = sorted(operations, key=lambda op: (_back(op), _index(op)))
-        self._times = [_back(op) for op in known]
+        known = sorted(operations, key=lambda op: (_return_time(op), _index(op)))
+        self._times = [_return_time(op) for op in known]
         self._highest = list(accumulate(known, _higher))
 
     def highest_by(self, timestamp: Ns) -> _Highest | None:
@@ -104,6 +104,6 @@ def _index(operation: Operation) -> Index:
     return operation.index
 
 
-def _back(operation: Operation) -> Ns:
+def _return_time(operation: Operation) -> Ns:
     assert operation.back is not None, f"The operation never returned: {text(operation)}"
     return operation.back

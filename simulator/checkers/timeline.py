@@ -41,10 +41,10 @@ class Mark(msgspec.Struct, frozen=True, gc=False):
     """A cluster event shown on the timeline, such as a crash or a leader change."""
 
     at: Ns
-    what: str
+    text: str
 
 
-def draw(
+def render_timeline(
     title: str,
     operations: Sequence[Operation],
     verdict: Verdict | None = None,
@@ -58,9 +58,9 @@ def draw(
     width = max([*at.values(), *ends, 400]) + _STEP
     parts = [*_lane_lines(lanes, height, width)]
     parts += [_mark_line(mark, at[mark.at], height) for mark in marks]
-    judged = Verdict("ok") if verdict is None else verdict
-    culprits = {id_of(op) for op in judged.culprits}
-    order = {id_of(op): n for n, op in enumerate(judged.order, 1)}
+    result = Verdict("ok") if verdict is None else verdict
+    culprits = {id_of(op) for op in result.culprits}
+    order = {id_of(op): n for n, op in enumerate(result.order, 1)}
     places = _places(operations)
     for op in operations:
         lane, row = places[id_of(op)]
@@ -142,10 +142,10 @@ def _lane_lines(lanes: dict[str, tuple[int, int]], height: int, width: int) -> I
 
 
 def _mark_line(mark: Mark, x: int, height: int) -> str:
-    what = escape(mark.what)
+    label = escape(mark.text)
     return (
-        f'<g><title>{what} at {mark.at / 1e6:.3f} ms</title><line class=mark x1="{x}" x2="{x}" '
-        f'y1="18" y2="{height}"/><text class=mark x="{x + 3}" y="14">{what}</text></g>'
+        f'<g><title>{label} at {mark.at / 1e6:.3f} ms</title><line class=mark x1="{x}" x2="{x}" '
+        f'y1="18" y2="{height}"/><text class=mark x="{x + 3}" y="14">{label}</text></g>'
     )
 
 

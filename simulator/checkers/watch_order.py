@@ -15,7 +15,7 @@ class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
 
     index: Index
     key: str
-    what: E
+    content: E
     instance: str = ""
 
 
@@ -69,18 +69,18 @@ def _wrong(
 ) -> Verdict:
     before = watched.events[:number]
     if reported in before:
-        what = f"reported {reported} twice"
+        problem = f"reported {reported} twice"
     elif reported.index <= watched.since:
-        what = f"reported {reported}, which its snapshot or cursor covers"
+        problem = f"reported {reported}, which its snapshot or cursor covers"
     elif reported not in due:
-        what = f"reported {reported}, which is not in the log"
+        problem = f"reported {reported}, which is not in the log"
     elif expected is not None and expected in watched.events:
-        what = f"reported {reported} before {expected}"
+        problem = f"reported {reported} before {expected}"
     else:
-        what = f"reported {reported}, but never {expected}"
-    return _violation(watched, what)
+        problem = f"reported {reported}, but never {expected}"
+    return _violation(watched, problem)
 
 
-def _violation(watched: WatchHistory[E], what: str) -> Verdict:
+def _violation(watched: WatchHistory[E], problem: str) -> Verdict:
     whole = f"{watched.key or 'all services'} from revision {watched.since}"
-    return Verdict("violation", f"The watch of {whole} by {watched.client} {what}.")
+    return Verdict("violation", f"The watch of {whole} by {watched.client} {problem}.")

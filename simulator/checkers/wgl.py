@@ -99,7 +99,7 @@ class _Search(Generic[S]):
                         stack.append((number, state))
                         state, done = after, key[0]
                         due -= ops[number].back is not None
-                        self._lift(event)
+                        self._unlink(event)
                         event = following[0]
                         continue
                 event = following[event]
@@ -113,13 +113,13 @@ class _Search(Generic[S]):
                 number, state = stack.pop()
                 done &= ~(1 << number)
                 due += ops[number].back is not None
-                self._put_back(2 * number + 1)
+                self._relink(2 * number + 1)
                 if not reads[number]:
                     break
             event = following[2 * number + 1]
         return Verdict("ok", steps=steps)
 
-    def _lift(self, call: int) -> None:
+    def _unlink(self, call: int) -> None:
         following, before = self._next, self._before
         a, b = before[call], following[call]
         following[a] = b
@@ -129,7 +129,7 @@ class _Search(Generic[S]):
             following[a] = b
             before[b] = a
 
-    def _put_back(self, call: int) -> None:
+    def _relink(self, call: int) -> None:
         following, before = self._next, self._before
         if self._ops[call >> 1].back is not None:
             a, b = before[call + 1], following[call + 1]

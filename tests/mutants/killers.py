@@ -69,8 +69,8 @@ def simulate(until: float) -> str:
     while time.process_time() < until:
         for engine in ("raft", "paxos"):
             outcome = run_seed(seed, engine)
-            if outcome.failure is not None:
-                return f"{engine} {seed}: {outcome.failure.invariant}: {outcome.failure.what[:120]}"
+            if (failure := outcome.failure) is not None:
+                return f"{engine} {seed}: {failure.invariant}: {failure.description[:120]}"
         seed += 1
     return ""
 

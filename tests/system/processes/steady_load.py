@@ -91,15 +91,17 @@ class SteadyLoad:
 
     def last_linearizable_ns(self) -> int:
         """Return the monotonic time of the latest response that needed a leader."""
-        return next((_back(each) for each in reversed(self.operations) if each.stale == 0), 0)
+        return next(
+            (_return_time(each) for each in reversed(self.operations) if each.stale == 0), 0
+        )
 
     def gaps(self, start_ns: int, end_ns: int) -> tuple[int, int]:
         """Return the longest time without a linearizable response, overall and for one client."""
         linearizable = [each for each in self.operations if each.stale == 0]
         times: dict[str, list[int]] = {}
         for each in linearizable:
-            times.setdefault(each.client, []).append(_back(each))
-        overall = [_back(each) for each in linearizable]
+            times.setdefault(each.client, []).append(_return_time(each))
+        overall = [_return_time(each) for each in linearizable]
         return (
             _longest(overall, start_ns, end_ns),
             max(_longest(own, start_ns, end_ns) for own in times.values()),
@@ -242,7 +244,7 @@ def describe_verdict(verdict: Verdict) -> str:
     return "; ".join(line for line in lines if line)
 
 
-def _back(operation: Operation) -> int:
+def _return_time(operation: Operation) -> int:
     assert operation.back is not None
     return operation.back
 

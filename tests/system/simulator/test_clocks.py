@@ -30,7 +30,7 @@ def test_clock_is_monotonic(offset: int, drift: int, actions: list[Action]) -> N
             case "stop":
                 clock.stop(now)
             case "go":
-                clock.go(now)
+                clock.resume(now)
             case _:
                 pass
         assert clock.read(now) >= previous
@@ -63,7 +63,7 @@ def test_stopped_clock_does_not_advance() -> None:
     clock.stop(10)
     assert clock.read(1_000) == 15
     assert clock.when(16) == FOREVER
-    clock.go(1_000)
+    clock.resume(1_000)
     assert clock.read(1_001) == 16
 
 

@@ -127,7 +127,7 @@ def test_corruption_is_detected_at_the_next_start() -> None:
             submit(drive, Write(1, HardState(BALLOT, BALLOT, 5), None, tuple(log)))
             drive.sync(1)
             drive.crash(0, power=True)
-            assert drive.rot()
+            assert drive.corrupt()
             boot = drive.boot()
             detected += bool(boot.faulty or boot.suspect or len(boot.entries) < 5)
             for index in boot.faulty:

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from simulator import command as simulate
 from simulator.plan import Engine, generate_plan
-from simulator.report import format_run, picture
+from simulator.report import format_run, render_page
 from simulator.run import run_seed
 from simulator.shrink import shrink
 from waypost._cli import exits
@@ -137,7 +137,7 @@ def test_failing_plan_is_shrunk_and_reported(monkeypatch: pytest.MonkeyPatch) ->
     assert outcome.failure is not None
     assert outcome.failure.invariant == invariant
     assert invariant in format_run(small, outcome)
-    page = picture(small, outcome)
+    page = render_page(small, outcome)
     assert page.startswith("<!doctype html>")
     assert "src=" not in page
     assert "href=" not in page

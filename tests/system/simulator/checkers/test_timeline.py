@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 from simulator.checkers.models import ServicesModel
 from simulator.checkers.operations import decode_history, encode_history
-from simulator.checkers.timeline import Mark, draw
+from simulator.checkers.timeline import Mark, render_timeline
 from simulator.checkers.wgl import check_linearizable
 from tests.system.simulator.checkers.histories import op, random_history
 
@@ -27,7 +27,7 @@ def svg_of(page: str) -> ElementTree.Element:
 def test_page_draws_each_operation_and_marks_the_culprit() -> None:
     verdict = check_linearizable(ServicesModel(), HISTORY)
 
-    page = draw("a < b", HISTORY, verdict, [Mark(25, "leader crashed")])
+    page = render_timeline("a < b", HISTORY, verdict, [Mark(25, "leader crashed")])
 
     bars = svg_of(page).findall("g/rect")
     assert [bar.get("class") for bar in bars] == ["write", "read", "culprit", "open"]
@@ -38,7 +38,7 @@ def test_page_draws_each_operation_and_marks_the_culprit() -> None:
 
 
 def test_page_loads_no_external_resources() -> None:
-    page = draw("x", HISTORY)
+    page = render_timeline("x", HISTORY)
 
     assert "src=" not in page
     assert "href=" not in page
@@ -48,14 +48,14 @@ def test_page_loads_no_external_resources() -> None:
 def test_concurrent_operations_get_separate_rows() -> None:
     both = [op("x", "resolve", result=(), at=(0, 10)), op("x", "resolve", result=(), at=(5, 15))]
 
-    bars = svg_of(draw("x", both)).findall("g/rect")
+    bars = svg_of(render_timeline("x", both)).findall("g/rect")
 
     assert bars[0].get("y") != bars[1].get("y")
 
 
 def test_bars_are_ordered_by_call_time() -> None:
     history = random_history(4, count=60, clients=4)
-    bars = svg_of(draw("x", history)).findall("g/rect")
+    bars = svg_of(render_timeline("x", history)).findall("g/rect")
 
     starts = [float(bar.get("x") or 0) for bar in bars]
     calls = [each.call for each in history]
