@@ -14,7 +14,7 @@ import time
 
 import waypost
 from benchmarks.servers import Ours, ours, processor_s
-from tests.system.console.browser import chromium
+from tests.support.browser import chromium
 
 SERVICES, SECONDS, PAGES = 5_000, 5, 5
 VIEWS = (

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
+from tests.support.browser import chromium
 from tests.support.paths import ROOT
-from tests.system.console.browser import chromium
 
 DOCS = ROOT / "docs"
 SITE = ROOT / "site"

@@ -9,10 +9,10 @@ import pytest
 
 import waypost
 from tests.interop.sync.servers import Kubernetes
+from tests.support.agents import running
 from tests.support.processes import WAYPOST
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
-from tests.unit.server.agent.running import running
 from waypost._client.admin import read_status
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig

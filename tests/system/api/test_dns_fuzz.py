@@ -7,7 +7,7 @@ from dnslib import DNSRecord
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.unit.server.api.dns.fakes import DnsApi, instance
+from tests.support.dns_fakes import DnsApi, instance
 from waypost._server.api.dns.message import Bad, Question, read_query
 
 API = DnsApi()

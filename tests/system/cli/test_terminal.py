@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from tests.support.processes import Capture, Cli
-from tests.unit.client.scripted import Responder, scripted
+from tests.support.scripted_node import Responder, scripted
 from waypost._cli import output, top
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn

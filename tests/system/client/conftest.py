@@ -1,1 +1,1 @@
-from tests.unit.client.conftest import address  # noqa: F401
+from tests.support.node_fixtures import address  # noqa: F401

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import pytest
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.fake_core import (
+from tests.support.fake_core import (
     CLUSTER,
     EPOCH,
     NODE,

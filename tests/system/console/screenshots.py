@@ -15,9 +15,9 @@ from typing import Any
 
 import httpx2
 
+from tests.support.browser import VIEWS, chromium, faults_of
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S, wait_until
-from tests.system.console.browser import VIEWS, chromium, faults_of
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from waypost import Registration
 

@@ -9,10 +9,10 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import waypost
+from tests.support.browser import VIEWS, chromium, demo, faults_of
 from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S
-from tests.system.console.browser import VIEWS, chromium, demo, faults_of
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 

@@ -12,10 +12,10 @@ import httpx2
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from tests.support.browser import VIEWS, faults_of, launched
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST, run_process
 from tests.support.waiting import TIMEOUT_S
-from tests.system.console.browser import VIEWS, faults_of, launched
 from waypost._cli.ui import PageServer, RegistryHttp
 
 INSTANCE = "#/instance?service=orders&id=orders-1"

@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
+from tests.support.browser import chromium, faults_of
 from tests.support.nodes import server_in_thread
 from tests.support.waiting import TIMEOUT_S
-from tests.system.console.browser import chromium, faults_of
 from tests.system.console.shop import Service, Shop
 from waypost.testing._registry import TemporaryRegistry
 

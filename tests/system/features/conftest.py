@@ -1,1 +1,1 @@
-from tests.unit.server.registry.sites.conftest import network  # noqa: F401
+from tests.support.sites import network  # noqa: F401

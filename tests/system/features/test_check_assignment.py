@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.check_targets import ok, target
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from tests.unit.server.features.checks.servers import ok, target
 from waypost._protocol.commands import LogBatch, Register
 from waypost._protocol.health_checks import Check
 from waypost._server.catalog.apply import apply_entry

@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
+from tests.support.sites import SiteNetwork, dig, ids
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.network import SiteNetwork, dig, ids
 from waypost._protocol.commands import Register
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.cluster.startup import NodeConfig

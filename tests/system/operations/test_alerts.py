@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.support.browser import chromium
 from tests.support.paths import ROOT
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
-from tests.system.console.browser import chromium
 from tests.system.operations.failures import FAILURES, Lab
 from waypost._protocol.problems import KINDS
 

@@ -12,12 +12,12 @@ import httpx2
 import msgspec
 import pytest
 
+from tests.support.check_targets import Target, ok, target
 from tests.support.namespaces import run_in_namespace
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.processes.third_party import COUNT as CHECKS_OF_EACH
 from tests.system.processes.third_party import Outcome
-from tests.unit.server.features.checks.servers import Target, ok, target
 
 COUNT = 24
 RATE_WINDOW_S = 2

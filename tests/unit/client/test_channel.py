@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
 from tests.support.virtual_time import now_s, on_virtual_time
 from tests.support.waiting import wait_until
-from tests.unit.client.scripted import Peer, ScriptedNode, attaches, registers_all, scripted
 from waypost._client.channel import RETIRE_S, Channel
 from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions

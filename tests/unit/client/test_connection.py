@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.scripted_node import Peer, ScriptedNode, scripted
 from tests.support.virtual_time import on_virtual_time, stall
-from tests.unit.client.scripted import Peer, ScriptedNode, scripted
 from waypost._client import host_names
 from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
 from waypost._protocol import wire

@@ -5,15 +5,15 @@ import gc
 
 import pytest
 
-from tests.support.virtual_time import now_s, on_virtual_time, stall
-from tests.support.waiting import wait_until
-from tests.unit.client.records import change, record
-from tests.unit.client.scripted import (
+from tests.support.scripted_node import (
     Peer,
     attaches,
     client_and_node,
     registers_all,
 )
+from tests.support.virtual_time import now_s, on_virtual_time, stall
+from tests.support.waiting import wait_until
+from tests.unit.client.records import change, record
 from waypost._client import live_views
 from waypost._client.consumer_name import own_name
 from waypost._protocol import wire

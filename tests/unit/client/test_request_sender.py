@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
+from tests.support.scripted_node import Peer, ScriptedNode, connect_here, registers_all, scripted
 from tests.support.virtual_time import now_s, on_virtual_time
-from tests.unit.client.scripted import Peer, ScriptedNode, connect_here, registers_all, scripted
 from waypost._client.registry import Registry
 from waypost._client.request_sender import TOKENS_MAX
 from waypost._protocol import wire

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import msgspec
 
+from tests.support.scripted_node import client_and_node, connect_here, scripted
 from tests.unit.client.records import record
-from tests.unit.client.scripted import client_and_node, connect_here, scripted
 from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire
 from waypost._protocol.routing import RoutingRule

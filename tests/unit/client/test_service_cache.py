@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.scripted_node import Peer, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
-from tests.unit.client.scripted import Peer, scripted
 from waypost._client import service_cache
 from waypost._client.connect import connect
 from waypost._client.service_cache import CachedService, ServiceCache, directory_default

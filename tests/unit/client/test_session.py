@@ -8,9 +8,7 @@ from typing import Any
 import pytest
 
 import waypost
-from tests.support.virtual_time import on_virtual_time
-from tests.support.waiting import wait_until
-from tests.unit.client.scripted import (
+from tests.support.scripted_node import (
     Peer,
     ScriptedNode,
     attaches,
@@ -19,6 +17,8 @@ from tests.unit.client.scripted import (
     registers_all,
     scripted,
 )
+from tests.support.virtual_time import on_virtual_time
+from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused, Register

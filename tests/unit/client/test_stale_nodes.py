@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.scripted_node import Peer, ScriptedNode, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
-from tests.unit.client.scripted import Peer, ScriptedNode, scripted
 from waypost._client.connect import connect
 from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire

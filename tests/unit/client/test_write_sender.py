@@ -6,8 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from tests.support.virtual_time import on_virtual_time
-from tests.unit.client.scripted import (
+from tests.support.scripted_node import (
     Peer,
     ScriptedNode,
     attaches,
@@ -15,6 +14,7 @@ from tests.unit.client.scripted import (
     registers_all,
     scripted,
 )
+from tests.support.virtual_time import on_virtual_time
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import CLUSTER, EPOCH, NODE, FakeCore, frames, payload
+from tests.support.fake_core import CLUSTER, EPOCH, NODE, FakeCore, frames, payload
 from waypost._consensus.core.contract import KIND_BATCH, Ballot, SnapshotMeta
 from waypost._consensus.storage.disk import Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore

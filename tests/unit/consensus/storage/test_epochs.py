@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import (
+from tests.support.fake_core import (
     CLUSTER,
     NODE,
     FakeCore,

@@ -7,7 +7,7 @@ which means that no later write records it as durable. The earlier batches are b
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import FakeCore, frames, opened, payload, segments
+from tests.support.fake_core import FakeCore, frames, opened, payload, segments
 from waypost._consensus.core.contract import Boot, Write
 from waypost._consensus.core.entry import HEADER_BYTES
 from waypost._consensus.storage.heads import decode_head

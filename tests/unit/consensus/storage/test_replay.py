@@ -3,7 +3,7 @@
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import FakeCore, frames, opened, payload, segments
+from tests.support.fake_core import FakeCore, frames, opened, payload, segments
 from waypost._consensus.core.contract import (
     KIND_BATCH,
     Ballot,

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import (
+from tests.support.fake_core import (
     FakeCore,
     State,
     calls_of,

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.fake_core import CLUSTER, EPOCH, NODE, payload
+from tests.support.fake_core import CLUSTER, EPOCH, NODE, payload
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore

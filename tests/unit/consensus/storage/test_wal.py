@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 
 from simulator.simdisk import SimDisk
-from tests.unit.consensus.storage.fake_core import (
+from tests.support.fake_core import (
     FakeCore,
     calls_of,
     frames,

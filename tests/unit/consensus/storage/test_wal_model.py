@@ -15,7 +15,7 @@ from hypothesis.stateful import (
 )
 
 from simulator.simdisk import PowerLost, SimDisk
-from tests.unit.consensus.storage.fake_core import (
+from tests.support.fake_core import (
     CLUSTER,
     EPOCH,
     NODE,

@@ -1,21 +1,14 @@
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from tests.support.nodes import LocalServer, running_server
+from tests.support.node_fixtures import server  # noqa: F401
 from waypost._server.agent import consul, session
 
 
 @pytest.fixture
 def server_options() -> dict[str, Any]:
     return {"dns_port": 0}
-
-
-@pytest.fixture
-async def server(server_options: dict[str, Any]) -> AsyncIterator[LocalServer]:
-    async with running_server(**server_options) as server:
-        yield server
 
 
 @pytest.fixture(autouse=True)

@@ -5,10 +5,10 @@ import asyncio
 import dns.message
 import pytest
 
+from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from tests.unit.server.agent.running import running
 from waypost._protocol.commands import DropNode
 from waypost._protocol.health_checks import Check
 from waypost._protocol.wire import AgentQuery

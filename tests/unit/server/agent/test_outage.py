@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
-from tests.unit.server.agent.running import RunningAgent, running
 from waypost._server.agent import journal
 from waypost._server.agent.journal import FILE
 from waypost._server.agent.tunnels import NotSent, Request

@@ -3,8 +3,8 @@
 import dns.asyncquery
 import dns.message
 
+from tests.support.agents import running
 from tests.support.nodes import LocalServer
-from tests.unit.server.agent.running import running
 from waypost._protocol.host_port import split_host_port
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
-from tests.unit.server.agent.running import RunningAgent, running
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._protocol import wire
 from waypost._protocol.commands import ReportCheck

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.check_targets import hangs, responds_with, target
 from tests.support.native_peer import Peer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from tests.unit.server.features.checks.servers import hangs, responds_with, target
 from waypost._protocol import wire
 from waypost._protocol.commands import PutCheck, Register, RegisterChecked
 from waypost._protocol.health_checks import Check

@@ -5,7 +5,7 @@ import struct
 import pytest
 from dnslib import EDNS0, QTYPE, DNSRecord
 
-from tests.unit.server.api.dns.fakes import DnsApi, code, instance
+from tests.support.dns_fakes import DnsApi, code, instance
 
 NAME = b"\x03web\x07service\x07waypost\x00"
 A_IN = b"\x00\x01\x00\x01"

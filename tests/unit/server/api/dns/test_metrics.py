@@ -6,7 +6,7 @@ import socket
 from dnslib import DNSRecord
 
 from tests.support.dns_client import DnsClient, frame, read_reply, running_dns
-from tests.unit.server.api.dns.fakes import code
+from tests.support.dns_fakes import code
 from waypost._server.api.dns.metrics import DnsMetrics
 
 

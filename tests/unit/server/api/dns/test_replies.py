@@ -7,7 +7,7 @@ from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.api.dns.fakes import DnsApi, answer_texts, code, instance, with_instances
+from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
 from waypost._server.api.dns import replies
 from waypost._server.api.dns.replies import put_in_order
 from waypost._server.api.dns.zone import DnsRecord

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.dns_client import DnsClient, running_dns
+from tests.support.dns_fakes import with_instances
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.server.api.dns.fakes import with_instances
 from waypost._server.api.dns.message import PAYLOAD_MAX, write_truncated
 from waypost._server.api.dns.reply_rate import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
 

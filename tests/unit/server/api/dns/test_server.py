@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.dns_client import frame, read_reply, running_dns
+from tests.support.dns_fakes import answer_texts, code
 from tests.support.nodes import running_server
 from tests.support.ports import free_port
-from tests.unit.server.api.dns.fakes import answer_texts, code
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.dns import connection
 from waypost._server.api.dns.connection import DnsConnection

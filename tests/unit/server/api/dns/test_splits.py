@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.server.api.dns.fakes import DnsApi, instance
+from tests.support.dns_fakes import DnsApi, instance
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import zone
 from waypost._server.catalog.rows import unpack

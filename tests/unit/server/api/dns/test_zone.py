@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from dnslib import QTYPE
 
-from tests.unit.server.api.dns.fakes import DnsApi, answer_texts, code, instance
+from tests.support.dns_fakes import DnsApi, answer_texts, code, instance
 from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Health
 

@@ -8,9 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.ports import free_port
-from tests.support.tcp import Handler
-from tests.unit.server.features.checks.servers import (
+from tests.support.check_targets import (
     Target,
     floods,
     hangs,
@@ -18,6 +16,8 @@ from tests.unit.server.features.checks.servers import (
     responds_with,
     target,
 )
+from tests.support.ports import free_port
+from tests.support.tcp import Handler
 from waypost._client.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.features.checks import grpc_probe, http_probe

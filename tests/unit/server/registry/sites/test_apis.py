@@ -13,10 +13,10 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 
 from tests.support.nacos_peer import Peer, ports
 from tests.support.nodes import LocalServer
+from tests.support.sites import SiteNetwork, dig
 from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.containers import sizes
-from tests.unit.server.registry.sites.network import SiteNetwork, dig
 from waypost._server.api.consul import spill_over
 from waypost._server.api.consul.blocking_queries import Waits
 from waypost._server.api.xds.resources import EDS

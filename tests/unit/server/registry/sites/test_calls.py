@@ -5,8 +5,8 @@ import asyncio
 import httpx
 import pytest
 
+from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.network import SiteNetwork, ids
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 

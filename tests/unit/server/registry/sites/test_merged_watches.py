@@ -1,8 +1,8 @@
 """Tests for watches that include the instances of other sites."""
 
+from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.recorders import Reader
-from tests.unit.server.registry.sites.network import SiteNetwork
 from waypost._protocol.commands import Register
 from waypost._server.registry.reads.watches import WatchOptions
 from waypost.model import Instance

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import waypost
+from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.network import SiteNetwork, ids
 from waypost._client.registry import core_of
 from waypost.errors import TooStale
 

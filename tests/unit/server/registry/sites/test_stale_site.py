@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters import Cluster
+from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.network import SiteNetwork
 from waypost._server import app
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.freshness import CUT_OFF_MS

@@ -1,12 +1,13 @@
 """In-process sites, connected by links that a test can cut."""
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
 import dns.asyncquery
 import dns.message
+import pytest
 
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
@@ -52,6 +53,13 @@ class SiteNetwork(contextlib.AsyncExitStack):
     async def client(self, site: LocalServer | str) -> waypost.Registry:
         address = site if isinstance(site, str) else site.native_address
         return await self.enter_async_context(waypost.connect(address, cache_dir=None))
+
+
+@pytest.fixture
+async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
+    """Provide a factory for sites and clients, and stop them after the test."""
+    async with SiteNetwork(tmp_path) as network:
+        yield network
 
 
 async def dig(site: LocalServer, name: str) -> dns.message.Message:

@@ -1,4 +1,4 @@
-"""Runs an agent in the test's process."""
+"""Run an agent in the test's process."""
 
 import contextlib
 from collections.abc import AsyncIterator
