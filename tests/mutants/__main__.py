@@ -79,12 +79,13 @@ def main() -> int:
             if attempted is None:
                 continue
             mutant, killer, output, seconds = attempted
-            fate = f"killed by {killer}" if killer else "SURVIVES"
+            verdict = f"killed by {killer}" if killer else "SURVIVES"
             tried += 1
             survivors += not killer
             killers |= {killer} - {""}
             print(
-                f"{fate:20} {seconds:6.1f} s  {mutant.bug:>4}  {mutant.name}: {output}", flush=True
+                f"{verdict:20} {seconds:6.1f} s  {mutant.bug:>4}  {mutant.name}: {output}",
+                flush=True,
             )
         if args.seconds is None and not _all_pass_unchanged(sorted(killers), pool):
             survivors = tried

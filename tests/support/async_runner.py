@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-# pytest-timeout raises from a signal handler, and a loop may swallow that exception. Cancelling
+# pytest-timeout raises from a signal handler, and a loop may swallow that exception. Canceling
 # the test earlier shows the await that hangs, and leaves time for the teardown.
 TIMEOUT_FRACTION = 0.9
 # Closing a connection ends its tasks only a few loop iterations later. Only leaks wait this long.

@@ -38,14 +38,14 @@ async def target(handler: Handler, bound: socket.socket | None = None) -> AsyncI
         server.close()
 
 
-def responds_with(response: bytes, *, then_waits: bool = False) -> Handler:
+def responds_with(response: bytes, *, keep_open: bool = False) -> Handler:
     """Return a handler that reads a request and sends this response."""
 
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(response)
         await writer.drain()
-        if then_waits:
+        if keep_open:
             await reader.read()
 
     return handler

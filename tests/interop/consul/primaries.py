@@ -35,12 +35,12 @@ def run(nodes: list[str], rounds: int) -> list[float]:
         for _ in range(rounds):
             primary = max(both, key=lambda each: each.held()[-1:])
             other = both[both.index(primary) - 1]
-            since = renewed(primary)
+            since = wait_for_renewal(primary)
             with primary.paused():
-                followed = renewed(other)
+                followed = wait_for_renewal(other)
             took.append((followed - since) / 1e9)
             check(*both)
-        renewed(other)  # By now, the resumed candidate has noticed its demotion.
+        wait_for_renewal(other)  # By now, the resumed candidate has noticed its demotion.
         check(*both)
     finally:
         for each in both:
@@ -48,7 +48,7 @@ def run(nodes: list[str], rounds: int) -> list[float]:
     return took
 
 
-def renewed(one: Locker) -> int:
+def wait_for_renewal(one: Locker) -> int:
     """Wait until a candidate acquires or renews the lock, and return the time of that."""
     before = len(one.held())
     poll_until(lambda: len(one.held()) > before, timeout_s=TAKEOVER_TIMEOUT_S)

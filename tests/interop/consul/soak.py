@@ -26,6 +26,8 @@ from tests.support.process_cluster import ClusterProcesses
 
 NOTIFY_DEADLINE_S = 20.0
 """The time in which a watcher must see a change. It allows for an election and a restart."""
+RETRY_S = 0.05
+"""Keeps a client from spinning while a node is down or has no leader."""
 WAIT = "45s"
 SERVICES_PER_WRITER = 8
 WRITERS = 5
@@ -68,9 +70,9 @@ class Watcher:
             try:
                 await self._request()
             except (httpx2.HTTPError, OSError):
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(RETRY_S)
 
-    def knows(self, service: str, state: dict[str, str]) -> bool:
+    def has_received(self, service: str, state: dict[str, str]) -> bool:
         """Return True if the watcher has received this state of the service."""
         raise NotImplementedError
 
@@ -89,7 +91,7 @@ class Watcher:
         params = {"index": str(since), "wait": WAIT} if since else {}
         response = await self._soak.client.get(url, params=params)
         if response.status_code != 200:
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(RETRY_S)
             return
         report.responses += 1
         self.index = int(response.headers["x-consul-index"])
@@ -110,7 +112,7 @@ class ServiceWatcher(Watcher):
         self._service = service
         self.path = f"health/service/{service}"
 
-    def knows(self, service: str, state: dict[str, str]) -> bool:
+    def has_received(self, service: str, state: dict[str, str]) -> bool:
         return bool(self.shown == {f"{service}-{key}": value for key, value in state.items()})
 
     def watches(self, service: str) -> bool:
@@ -125,7 +127,7 @@ class TableWatcher(Watcher):
 
     path = "catalog/services"
 
-    def knows(self, service: str, state: dict[str, str]) -> bool:
+    def has_received(self, service: str, state: dict[str, str]) -> bool:
         return bool(self.shown.get(service, []) == sorted(state.values()))
 
     def watches(self, service: str) -> bool:
@@ -172,7 +174,7 @@ class Soak:
                 async with asyncio.TaskGroup() as group:
                     for writer in range(WRITERS):
                         group.create_task(self._write(writer, deadline))
-                    group.create_task(self._disturb(deadline, kill_every_s))
+                    group.create_task(self._kill_leaders(deadline, kill_every_s))
             finally:
                 for task in tasks:
                     task.cancel()
@@ -202,8 +204,8 @@ class Soak:
                 await self._put("/v1/agent/service/register", body)
                 state[instance] = f"{writer}.{number}"
             self.report.changes += 1
-            await self._until_notified(name)
-            await asyncio.sleep(self._random.uniform(0, 0.05))
+            await self._wait_for_watchers(name)
+            await asyncio.sleep(self._random.uniform(0, 0.05))  # This paces the writes.
 
     async def _put(self, path: str, body: Any) -> None:
         """Retry a write until a node acknowledges it."""
@@ -213,15 +215,15 @@ class Soak:
                 response = await self.client.put(url, json=body, params={"node": "soak"}, timeout=5)
                 if response.status_code == 200 or (response.status_code == 404 and body is None):
                     return
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(RETRY_S)
 
-    async def _until_notified(self, name: str) -> None:
+    async def _wait_for_watchers(self, name: str) -> None:
         begun = time.monotonic()
         state = self._state[name]
         for watcher in self.watchers:
             if not watcher.watches(name):
                 continue
-            while not watcher.knows(name, state):
+            while not watcher.has_received(name, state):
                 watcher.notified.clear()
                 left = begun + NOTIFY_DEADLINE_S - time.monotonic()
                 try:
@@ -233,23 +235,23 @@ class Soak:
                     return
         self.report.slowest_s = max(self.report.slowest_s, time.monotonic() - begun)
 
-    async def _disturb(self, deadline: float, every_s: float) -> None:
+    async def _kill_leaders(self, deadline: float, every_s: float) -> None:
         while time.monotonic() + every_s < deadline:
             await asyncio.sleep(every_s)
             self.is_disturbed = True
             leader = await self._cluster.leader()
             await asyncio.to_thread(leader.kill)
             self.report.kills += 1
-            await asyncio.sleep(self._random.uniform(0.5, 2))
+            await asyncio.sleep(self._random.uniform(0.5, 2))  # The duration of the outage.
             leader.begin()
             await asyncio.to_thread(leader.wait_ready)
             await self._cluster.leader()
-            await asyncio.sleep(1)
+            await asyncio.sleep(1)  # Early responses still count as part of the recovery.
             self.is_disturbed = False
 
 
 @contextlib.asynccontextmanager
-async def soaked(directory: Path, watchers: int, seed: int) -> AsyncIterator[Soak]:
+async def run_soak(directory: Path, watchers: int, seed: int) -> AsyncIterator[Soak]:
     cluster = ClusterProcesses(directory)
     try:
         await asyncio.to_thread(cluster.start)
@@ -261,7 +263,7 @@ async def soaked(directory: Path, watchers: int, seed: int) -> AsyncIterator[Soa
 async def run(
     directory: Path, *, seconds: float, watchers: int, kill_every_s: float, seed: int
 ) -> Report:
-    async with soaked(directory, watchers, seed) as soak:
+    async with run_soak(directory, watchers, seed) as soak:
         return await soak.run(seconds, kill_every_s)
 
 

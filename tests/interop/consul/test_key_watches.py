@@ -14,6 +14,8 @@ from tests.support.waiting import wait_until
 
 KEYS = [f"soak/{directory}/{number}" for directory in "ab" for number in range(3)]
 PREFIXES = ["soak/", "soak/a/", "soak/b"]
+RETRY_S = 0.02
+"""Keeps a follower from spinning while nodes are down or have no leader."""
 
 
 class Follower:
@@ -34,10 +36,10 @@ class Follower:
                     response = await client.get(f"{url}index={self._index}&wait=5s")
                 except httpx2.HTTPError:
                     self._nodes.append(self._nodes.pop(0))
-                    await asyncio.sleep(0.02)
+                    await asyncio.sleep(RETRY_S)
                     continue
                 if response.status_code not in (200, 404):
-                    await asyncio.sleep(0.02)
+                    await asyncio.sleep(RETRY_S)
                     continue
                 index = int(response.headers["x-consul-index"])
                 assert index >= self._index, f"{self.path}: {self._index}, then {index}"
@@ -59,7 +61,7 @@ class Writer:
         async with httpx2.AsyncClient(timeout=10) as client:
             while True:
                 await self._change(client)
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(0.005)  # This paces the writes.
 
     async def write(self, count: int) -> None:
         """Wait until ``count`` more changes have been acknowledged."""

@@ -26,13 +26,20 @@ async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
         endpoint, _ = replicas.client.service("orders")._live.pool.endpoints
         port = endpoint.instance.port
         url = f"http://127.0.0.1:{port}/"
-        while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:
-            assert status == 503
-        (replicas.folder / f"failing-{port}").touch()
-        while endpoint.load_weight == 1:
+
+        async def is_ready() -> bool:
+            status = (await call("GET", f"{url}.waypost-ready")).status
+            assert status in (200, 503)
+            return status == 200
+
+        async def has_lower_weight() -> bool:
             for each in replicas.ports:  # Failures count only if another instance succeeds.
                 await call("GET", f"http://127.0.0.1:{each}/")
-            await asyncio.sleep(0.02)
+            return endpoint.load_weight != 1
+
+        await wait_until(is_ready)
+        (replicas.folder / f"failing-{port}").touch()
+        await wait_until(has_lower_weight)
 
         async with replicas.client.watch("orders") as watch:
             await watch.take()

@@ -95,7 +95,7 @@ async def test_rolling_restart_cuts_no_response(tmp_path: Path) -> None:
         async def call_until_done() -> None:
             while not is_done.is_set():
                 await complete(client)
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(0.1)  # This paces the load.
 
         async with asyncio.TaskGroup() as tasks:
             for _ in range(2):

@@ -124,10 +124,13 @@ async def test_load_report_warns_of_a_failing_instance(server: str) -> None:
     async with fleet(COMMANDS[server], 2) as replicas, caller("aiohttp") as call:
         endpoint, _ = replicas.client.service("orders")._live.pool.endpoints
         (replicas.folder / f"failing-{endpoint.instance.port}").touch()
-        async with asyncio.timeout(20):
-            while endpoint.load_weight > 0.1:
-                for port in replicas.ports:  # Failures count only if another instance succeeds.
-                    await call("GET", f"http://127.0.0.1:{port}/")
+
+        async def has_low_weight() -> bool:
+            for port in replicas.ports:  # Failures count only if another instance succeeds.
+                await call("GET", f"http://127.0.0.1:{port}/")
+            return endpoint.load_weight <= 0.1
+
+        await wait_until(has_low_weight)
 
 
 async def test_model_server_with_a_queue_gets_less_weight() -> None:

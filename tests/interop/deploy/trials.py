@@ -136,7 +136,7 @@ async def restarts_and_faults(
 
 
 async def _faults(replicas: Fleet, fault_s: float, away_s: float) -> None:
-    """Kill, pause and fail one replica each, then stop the registry, for the options durations."""
+    """Kill, pause and fail one replica each, and then stop the registry."""
     killed, hung, failing = replicas.ports
     replicas.kill(killed)
     await replicas.start(killed)

@@ -108,7 +108,7 @@ def test_registrations_survive_the_loss_of_the_leader(
             for app, client in clients.items():
                 shop = api.instances(app).get("shop-host", {})
                 assert shop.get("health") == "passing", (app, shop, client.log())
-            time.sleep(0.5)
+            time.sleep(0.5)  # This paces the samples.
         for app, client in clients.items():
             assert api.instances(app)["shop-host"]["incarnation"] == incarnations[app], client.log()
 

@@ -25,13 +25,15 @@ def servers(cluster: ClusterProcesses) -> str:
     return ",".join(node.http for node in cluster.running)
 
 
-def fail_and_drain(api: Api, service: str, consumer: Client, stays: int, goes: int):
-    (instance,) = [key for key, one in api.instances(service).items() if one["port"] == goes]
+def fail_and_drain(api: Api, service: str, consumer: Client, stable_port: int, changing_port: int):
+    (instance,) = [
+        key for key, one in api.instances(service).items() if one["port"] == changing_port
+    ]
     for health in ("critical", "draining"):
         api.set_health(service, instance, health)
-        consumer.expect(stays)
+        consumer.expect(stable_port)
         api.set_health(service, instance, "passing")
-        consumer.expect(stays, goes)
+        consumer.expect(stable_port, changing_port)
 
 
 def kill_the_leader_with_its_sessions(cluster: ClusterProcesses, api: Api, service: str) -> None:
@@ -124,7 +126,7 @@ def test_dubbo_calls_healthy_providers_and_survives_the_leader(
     mode: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     service = "shop" if mode == "instance" else read_name("", "", "providers:Hello::").hashed
-    stays, goes = free_ports(2)
+    stable_port, changing_port = free_ports(2)
     with ExitStack() as running:
 
         def start(port: int) -> Client:
@@ -133,15 +135,15 @@ def test_dubbo_calls_healthy_providers_and_survives_the_leader(
             return client
 
         consumer = start(0)  # It starts first, so the node must push the mapping to it.
-        start(stays)
-        leaving = start(goes)
-        consumer.expect(stays, goes)
+        start(stable_port)
+        leaving = start(changing_port)
+        consumer.expect(stable_port, changing_port)
         leaving.process.send_signal(signal.SIGTERM)
         poll_until(lambda: len(api.instances(service)) == 1)
-        consumer.expect(stays)
+        consumer.expect(stable_port)
         leaving.process.wait()
-        start(goes)
-        consumer.expect(stays, goes)
+        start(changing_port)
+        consumer.expect(stable_port, changing_port)
 
         kill_the_leader_with_its_sessions(cluster, api, service)
-        fail_and_drain(api, service, consumer, stays, goes)
+        fail_and_drain(api, service, consumer, stable_port, changing_port)

@@ -55,7 +55,7 @@ class Program:
         self.script.write_text(textwrap.dedent(PROGRAM))
         self.report = directory / "report"
 
-    def arguments(self, name: str, behavior: str = "polite") -> list[str]:
+    def arguments(self, name: str, behavior: str = "graceful") -> list[str]:
         command = [sys.executable, str(self.script), str(self.port), str(self.report), behavior]
         return ["register", name, "--id", "p1", "--port", str(self.port), "--", *command]
 

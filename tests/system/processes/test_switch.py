@@ -154,7 +154,7 @@ async def test_nodes_recover_from_crashes_in_an_etcd_epoch(
             return True
         return False
 
-    await wait_until(switch_back, "the cluster has switch back to Raft")
+    await wait_until(switch_back, "the cluster has switched back to Raft")
     await load.wait_for_responses(100)
     await asyncio.to_thread(away.start)
     await load.wait_for_responses(100)

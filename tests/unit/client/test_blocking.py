@@ -12,6 +12,7 @@ import pytest
 
 import waypost
 from tests.support.processes import Process
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.client.programs import run_python
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
 
@@ -105,10 +106,10 @@ def test_closing_a_watch_ends_iteration_in_another_thread(
 
     with ThreadPoolExecutor() as threads:
         reading = threads.submit(read)
-        assert has_begun.wait(10)
+        assert has_begun.wait(TIMEOUT_S)
         watch.close()
         watch.close()
-        assert reading.result(10) == ["up"]
+        assert reading.result(TIMEOUT_S) == ["up"]
 
 
 def test_client_is_thread_safe(registry: waypost.BlockingRegistry) -> None:

@@ -335,7 +335,7 @@ async def test_connecting_fails_fast_if_no_node_was_ever_reachable() -> None:
     dead = Address("127.0.0.1", free_port())
     channel = open_channel(RecordingListener(), dead)
     try:
-        for patient in (False, True):  # Patience applies only after a first connection.
+        for patient in (False, True):  # The option applies only after a first connection.
             with pytest.raises(Unavailable, match=f"{dead}: connection refused"):
                 await channel.connected(patient=patient)
     finally:

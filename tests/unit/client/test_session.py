@@ -384,7 +384,7 @@ async def test_invalid_registration_does_not_fail_its_batch() -> None:
     def refuses_port_2(peer: Peer, frame_id: int, body: bytes) -> None:
         commands = wire.decode_write(body)
         if any(isinstance(c, Register) and c.instance.port == 2 for c in commands):
-            peer.fault(frame_id, "invalid", "port 2 is not for you", field="port")
+            peer.fault(frame_id, "invalid", "port 2 is not allowed", field="port")
         else:
             registers_all(peer, frame_id, body)
 

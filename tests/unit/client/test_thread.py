@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.client.programs import run_python
 from waypost._client import loop_watchdog
 from waypost.testing import _controller
@@ -68,7 +69,7 @@ def test_clients_share_a_thread_that_ends_with_the_last_client(address: str) -> 
 
     asyncio.run(run())
     for thread in set(client_threads()) - before:
-        thread.join(10)
+        thread.join(TIMEOUT_S)
     assert set(client_threads()) <= before
 
 

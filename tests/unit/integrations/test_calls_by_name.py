@@ -30,7 +30,7 @@ async def test_retry_budget_limits_extra_load_to_a_fifth(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
-async def test_cancelled_call_ends_its_hedge(name: str) -> None:
+async def test_canceled_call_ends_its_hedge(name: str) -> None:
     async with replicas("hangs", "hangs") as servers:
         balancer = servers.balancer(hedge=0.01)
         async with caller(name, balancer) as call:

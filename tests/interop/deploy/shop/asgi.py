@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 async def respond(request: Request) -> Response:
     status = status_for(await request.body())
-    await anyio.sleep(0.01 if status == 200 else 0)
+    await anyio.sleep(0.01 if status == 200 else 0)  # The simulated latency.
     return Response(str(os.getpid()), status)
 
 

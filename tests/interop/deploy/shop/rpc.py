@@ -8,7 +8,7 @@ from shop import status_for
 async def respond(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
     if status_for(request) != 200:
         await context.abort(grpc.StatusCode.UNAVAILABLE)
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0.01)  # The simulated latency.
     return b"%d" % os.getpid()
 
 

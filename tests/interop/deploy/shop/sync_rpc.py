@@ -8,7 +8,7 @@ from shop import status_for
 def respond(request: bytes, context: grpc.ServicerContext) -> bytes:
     if status_for(request) != 200:
         context.abort(grpc.StatusCode.UNAVAILABLE, "failing")
-    time.sleep(0.01)
+    time.sleep(0.01)  # The simulated latency.
     return b"%d" % os.getpid()
 
 

@@ -17,7 +17,7 @@ server = MCPServer("orders", log_level="WARNING")
 
 @server.tool(annotations=ToolAnnotations(read_only_hint=True))
 async def look() -> str:
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.2)  # The simulated latency.
     return os.environ["PORT"]
 
 

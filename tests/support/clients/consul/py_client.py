@@ -41,7 +41,7 @@ def watch(client: consul.Consul, service: str) -> None:
         except Exception as error:
             print(repr(error), file=sys.stderr, flush=True)
             index = None
-            time.sleep(0.1)
+            time.sleep(0.1)  # Don't spin while the node is down.
         else:
             print(json.dumps(sorted(each["Service"]["ID"] for each in found)), flush=True)
 

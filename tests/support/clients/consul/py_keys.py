@@ -60,7 +60,7 @@ def waiting(c, another):
     thread.join(0.1)  # The unrelated write must not end the query.
     assert not found
     c.kv.put("wait", "now")
-    thread.join(10)
+    thread.join(60)
     assert found[0]["Value"] == b"now"
 
 

@@ -20,7 +20,7 @@ def send_request(do):
     except Exception as error:
         print(repr(error), file=sys.stderr, flush=True)
         NODES.append(NODES.pop(0))
-        time.sleep(0.05)
+        time.sleep(0.05)  # Don't spin while the cluster has no leader.
         return None
 
 
@@ -46,16 +46,16 @@ def main():
         if is_acquired is None:
             is_acquired = is_mine(session)
         if not is_acquired:
-            time.sleep(0.02)
+            time.sleep(0.02)  # The interval between attempts.
             continue
         since = time.monotonic_ns()
-        time.sleep(0.02)
+        time.sleep(0.02)  # The time for which the lock is held.
         until_ns = time.monotonic_ns()
         print(json.dumps([since, until_ns]), flush=True)
         while send_request(lambda c: c.kv.put("locks/one", "", release=session)) is None:
             if not is_mine(session):
                 break
-        time.sleep(0.03)
+        time.sleep(0.03)  # This exceeds the interval between attempts, so another client wins.
 
 
 main()

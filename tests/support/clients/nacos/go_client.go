@@ -34,11 +34,11 @@ func main() {
 		config.Username, config.Password = "shop", password
 	}
 	naming := must(clients.NewNamingClient(vo.NacosClientParam{ClientConfig: config, ServerConfigs: servers}))
-	var told atomic.Value
-	changed := func(hosts []model.Instance, _ error) { told.Store(hosts) }
+	var pushed atomic.Value
+	changed := func(hosts []model.Instance, _ error) { pushed.Store(hosts) }
 	must(0, naming.Subscribe(&vo.SubscribeParam{ServiceName: "shop", SubscribeCallback: changed}))
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		hosts, _ := told.Load().([]model.Instance)
+		hosts, _ := pushed.Load().([]model.Instance)
 		switch line := lines.Text(); line {
 		case "register", "persist":
 			must(naming.RegisterInstance(vo.RegisterInstanceParam{

@@ -9,10 +9,10 @@ async function main(servers, port) {
   const naming = new NacosNamingClient({ logger: new console.Console(process.stderr), serverList });
   await naming.ready();
   const me = { ip: "127.0.0.1", port, weight: 3, metadata: { colour: "red" } };
-  let told = [];
-  naming.subscribe("shop", (hosts) => (told = hosts));
+  let pushed = [];
+  naming.subscribe("shop", (hosts) => (pushed = hosts));
   for await (const line of readline.createInterface({ input: process.stdin })) {
-    let hosts = told;
+    let hosts = pushed;
     if (line === "register") await naming.registerInstance("shop", me);
     if (line === "leave") await naming.deregisterInstance("shop", me);
     if (line === "find") hosts = await naming.getAllInstances("shop", "DEFAULT_GROUP", "", false);

@@ -16,21 +16,21 @@ const call = (version) => new Promise((done) => {
   const metadata = new grpc.Metadata();
   if (version) metadata.set("waypost-version", version);
   const deadline = Date.now() + 5000;
-  client.who(Buffer.alloc(0), metadata, { deadline }, (error, answer) => {
-    done(error ? `${grpc.status[error.code]}: ${error.details}` : answer.toString());
+  client.who(Buffer.alloc(0), metadata, { deadline }, (error, provider) => {
+    done(error ? `${grpc.status[error.code]}: ${error.details}` : provider.toString());
   });
 });
 
 const lines = require("readline").createInterface({ input: process.stdin });
 (async () => {
   for await (const line of lines) {
-    const heard = {};
+    const counts = {};
     const [calls, version] = line.split(" ");
     for (let count = Number(calls); count > 0; count--) {
-      const answer = await call(version);
-      heard[answer] = (heard[answer] || 0) + 1;
+      const provider = await call(version);
+      counts[provider] = (counts[provider] || 0) + 1;
     }
-    process.stdout.write(JSON.stringify(heard) + "\n");
+    process.stdout.write(JSON.stringify(counts) + "\n");
   }
   process.exit(0);
 })();

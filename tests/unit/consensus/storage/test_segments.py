@@ -17,6 +17,7 @@ from tests.support.fake_core import (
     read_back,
     segments,
 )
+from tests.support.waiting import TIMEOUT_S
 from waypost.errors import ReadOnly, StorageFailed
 
 
@@ -275,12 +276,12 @@ def test_writes_continue_while_a_segment_is_prepared() -> None:
     def stall(operation: str, name: str) -> None:
         if operation == "create" and threading.get_ident() != main:
             stalled.set()
-            assert resume.wait(10)
+            assert resume.wait(TIMEOUT_S)
 
     disk.before = stall
     thread = threading.Thread(target=wal.prepare)
     thread.start()
-    assert stalled.wait(10)
+    assert stalled.wait(TIMEOUT_S)
     for number in range(3):
         wal.write([fake.append(payload(900, number))])
     resume.set()

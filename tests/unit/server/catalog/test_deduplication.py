@@ -266,7 +266,7 @@ def send(catalog: Catalog, client: str, seq: int, *commands: Command) -> list[Ou
     return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
 
 
-def test_refusals_do_not_evict_another_identitys(
+def test_refusals_do_not_evict_those_of_another_identity(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(deduplication, "BULK_BYTES_MAX", 50_000)
@@ -281,7 +281,7 @@ def test_refusals_do_not_evict_another_identitys(
     assert send(catalog, "ann/c", 1, Deregister("orders", "i-1")) == first
 
 
-def test_many_clients_do_not_evict_another_identitys() -> None:
+def test_many_clients_do_not_evict_those_of_another_identity() -> None:
     origins = Origins(clients_max=100)
     write(origins, "ann/c", 1, 1)
     for number in range(500):

@@ -112,9 +112,9 @@ def test_forwarded_write_times_out_if_no_new_leader_appears() -> None:
 
     follower.wait(HOLD_NS + 1)
 
-    (unsent, never), (sent, doubt) = sorted(follower.owner.errors, reverse=True)
-    assert (unsent, type(never)) == (2, Unavailable)
-    assert (sent, type(doubt)) == (1, TimedOut)
+    (unsent, unsent_error), (sent, sent_error) = sorted(follower.owner.errors, reverse=True)
+    assert (unsent, type(unsent_error)) == (2, Unavailable)
+    assert (sent, type(sent_error)) == (1, TimedOut)
 
 
 def test_follower_stall_does_not_count_toward_timeouts() -> None:

@@ -50,7 +50,7 @@ async def test_sync_continues_after_a_failed_write() -> None:
     running.cancel()
 
 
-async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
+async def test_sync_stops_if_canceled_while_a_write_fails() -> None:
     is_writing = asyncio.Event()
 
     class Target(LossyBackend):

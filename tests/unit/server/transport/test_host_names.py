@@ -64,7 +64,7 @@ async def test_concurrent_lookups_of_a_name_are_merged(names: NameServer) -> Non
     assert names.requests == ["localhost", "missing"]
 
 
-async def test_cancelled_lookup_is_skipped(names: NameServer) -> None:
+async def test_canceled_lookup_is_skipped(names: NameServer) -> None:
     resolver = HostNames()
     slow = [asyncio.create_task(resolver.resolve(f"slow-{n}")) for n in range(THREADS_MAX)]
     cancelled = asyncio.create_task(resolver.resolve("cancelled"))

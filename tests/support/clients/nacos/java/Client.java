@@ -5,7 +5,7 @@ import java.util.*;
 
 /** A nacos-client program. See programs.py for its commands. */
 public class Client {
-  static volatile List<Instance> told = List.of();
+  static volatile List<Instance> pushed = List.of();
 
   public static void main(String[] arguments) throws Exception {
     var settings = new Properties();
@@ -14,7 +14,7 @@ public class Client {
       settings.putAll(Map.of("username", "shop", "password", System.getenv("PASSWORD")));
     }
     var naming = NacosFactory.createNamingService(settings);
-    naming.subscribe("shop", event -> told = ((NamingEvent) event).getInstances());
+    naming.subscribe("shop", event -> pushed = ((NamingEvent) event).getInstances());
     var me = new Instance();
     me.setIp("127.0.0.1");
     me.setPort(Integer.parseInt(arguments[1]));
@@ -22,7 +22,7 @@ public class Client {
     me.setWeight(3);
     me.addMetadata("colour", "red");
     for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
-      var hosts = told;
+      var hosts = pushed;
       switch (lines.nextLine()) {
         case "register" -> naming.registerInstance("shop", me);
         case "persist" -> {

@@ -267,7 +267,7 @@ def test_node_metadata_is_not_parsed() -> None:
 
 
 async def test_disconnect_during_a_write_cancels_the_handler() -> None:
-    class Gone:
+    class DisconnectedContext:
         """The context of a call whose client has disconnected."""
 
         invocation_metadata = staticmethod(tuple)
@@ -281,4 +281,4 @@ async def test_disconnect_during_a_write_cancels_the_handler() -> None:
     async with running_server() as server:
         xds = XdsServer(server.node, server.registry, "127.0.0.1")
         with pytest.raises(asyncio.CancelledError):
-            await _StreamHandler(xds, cast("Any", Gone()), SotwStream).run(False)
+            await _StreamHandler(xds, cast("Any", DisconnectedContext()), SotwStream).run(False)

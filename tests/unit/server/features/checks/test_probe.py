@@ -235,7 +235,7 @@ async def test_body_is_truncated_to_4_kib() -> None:
 async def test_chunked_body_is_decoded() -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     result = await run_probe(
-        responds_with(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True)
+        responds_with(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", keep_open=True)
     )
 
     assert result.output.endswith("200 OK Output: abcdefg")
@@ -287,7 +287,7 @@ async def test_informational_responses_are_skipped() -> None:
     [
         (hangs, "timed out after 0.2 s"),
         (
-            responds_with(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", then_waits=True),
+            responds_with(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", keep_open=True),
             "timed out",
         ),
         (responds_with(b""), "without a response"),

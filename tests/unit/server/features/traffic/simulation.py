@@ -60,9 +60,9 @@ class Service:
         buckets = self._rng.choices(range(BUCKETS), cum_weights=weights, k=calls - errors)
         return Counts(calls, errors, dict(Counter(buckets)))
 
-    def _binomial(self, trials: int, chance: float) -> int:
+    def _binomial(self, trials: int, probability: float) -> int:
         draw = self._rng.random
-        return sum(draw() < chance for _ in range(trials))
+        return sum(draw() < probability for _ in range(trials))
 
 
 def _cumulative(medians_s: Sequence[float]) -> list[float]:

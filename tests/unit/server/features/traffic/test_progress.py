@@ -36,8 +36,10 @@ def fixed(new: Counts, old: Counts) -> Reporter:
     return lambda _rule, _seconds: {NEW: new, OLD: old}
 
 
-ACCUSER = fixed(Counts(10**6, 10**6), Counts(10**8, 0, {FAST: 10**8}))
-DEFENDER = fixed(Counts(10**6, 0, {FAST: 10**6}), Counts(10**6, 10**5, {FAST + 9: 9 * 10**5}))
+FAKED_FAILURES = fixed(Counts(10**6, 10**6), Counts(10**8, 0, {FAST: 10**8}))
+FAKED_SUCCESSES = fixed(
+    Counts(10**6, 0, {FAST: 10**6}), Counts(10**6, 10**5, {FAST + 9: 9 * 10**5})
+)
 
 
 def with_reporter(run: Run, reporter: Reporter) -> Run:
@@ -217,13 +219,13 @@ def test_version_that_loses_its_instances_is_rolled_back() -> None:
 
 
 def test_one_identity_cannot_force_a_rollback() -> None:
-    runs = [with_reporter(run_of(GOOD, 200, seed=n), ACCUSER).until(60) for n in range(30)]
+    runs = [with_reporter(run_of(GOOD, 200, seed=n), FAKED_FAILURES).until(60) for n in range(30)]
 
     assert {(run.rollout.state, run.rollout.disputed_by) for run in runs} == {("paused", "liar")}
 
 
 def test_overruled_identity_is_ignored() -> None:
-    run = with_reporter(run_of(GOOD, 200), ACCUSER).until(60)
+    run = with_reporter(run_of(GOOD, 200), FAKED_FAILURES).until(60)
 
     rule = replace(run.rule, rollout=replace(run.rollout, overruled=("liar",)))
     run.write(in_state(rule, "running", "", 60_000))
@@ -232,7 +234,7 @@ def test_overruled_identity_is_ignored() -> None:
 
 
 def test_one_identity_cannot_hide_a_bad_version() -> None:
-    assert with_reporter(run_of(FAILING, 100, 100), DEFENDER).until(90).rule.shares[NEW] == 0
+    assert with_reporter(run_of(FAILING, 100, 100), FAKED_SUCCESSES).until(90).rule.shares[NEW] == 0
 
 
 def test_only_busy_consumer_decides_alone() -> None:

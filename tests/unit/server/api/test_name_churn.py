@@ -37,7 +37,7 @@ async def churn(server: LocalServer, clock: FakeClock, prefix: str) -> None:
     assert list(load.results) == ["ok"]
 
 
-async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_table_grows_while_names_churn(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in [
         (rounds, "REPLICAS", 1),
         (keys, "TOMBSTONES_MAX", 2),
