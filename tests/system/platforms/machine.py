@@ -5,7 +5,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from tests.support.processes import FREE_PORTS, Process
 from tests.support.waiting import TIMEOUT_S
 
 PROGRAM_TIMEOUT_S = 3 * TIMEOUT_S
-"""Enough for the demo, which is the longest program, under Wine on a busy machine."""
+"""Under Wine on a busy machine, the imports of one program can take a minute."""
 _INTERRUPTIBLE = """
 import os, runpy, signal, sys, threading, time
 def wait(path):
@@ -32,6 +32,15 @@ class Program(Process):
     def __init__(self, arguments: Sequence[str], stop_file: Path, **options: Any) -> None:
         super().__init__([sys.executable, *arguments], **options)
         self._stop_file = stop_file
+
+    def expect(
+        self,
+        condition: Callable[[], Any],
+        description: str,
+        *,
+        timeout_s: float = PROGRAM_TIMEOUT_S,
+    ) -> Any:
+        return super().expect(condition, description, timeout_s=timeout_s)
 
     def press_ctrl_c(self) -> None:
         if sys.platform == "win32":
