@@ -31,7 +31,7 @@ RESPONSES = {
     wire.CHECKS: {wire.CHECKED},
     wire.BACKUP: {wire.PIECE},
     wire.AUDIT: {wire.PIECE},
-    wire.SIGHTINGS: {wire.PIECE},
+    wire.ACCESS_LOG: {wire.PIECE},
     wire.ACCESS: {wire.ALLOWED},
     wire.CERTIFICATE: {wire.PIECE},
     wire.LOGIN: {wire.PIECE},
@@ -52,7 +52,7 @@ class Peer:
         self._frames = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._unread: list[Frame] = []
         self._last_id = 100
-        self.is_polite = False
+        self.responds_to_pings = False
         """Whether ``frame`` responds to PING frames and skips GOING frames."""
 
     @classmethod
@@ -124,7 +124,7 @@ class Peer:
                         raise EOFError
                     self._unread = self._frames.feed(chunk)
                 kind, frame_id, body = self._unread.pop(0)
-                if not self.is_polite or kind not in (wire.PING, wire.GOING):
+                if not self.responds_to_pings or kind not in (wire.PING, wire.GOING):
                     return kind, frame_id, body
                 if kind == wire.PING:
                     self.send_frame(wire.PONG, frame_id)

@@ -39,7 +39,7 @@ async def connected(node: Server, token: str | None = None) -> AsyncIterator[Pee
     """Open a raw native connection. Complete the handshake unless ``token`` is None."""
     host, _, port = node.native_address.rpartition(":")
     peer = await Peer.connect((host, int(port)), 0)
-    peer.is_polite = True  # A test may take long enough for the node to send a ping.
+    peer.responds_to_pings = True  # A test may take long enough for the node to send a ping.
     try:
         if token is not None:
             await peer.hello(token=token)

@@ -14,8 +14,8 @@ A client error or a rejection is not a sample. It keeps the estimate from decayi
 instance that returns nothing else would soon appear to be the fastest.
 
 If the caller abandons a call, the time that it waited is only a lower bound for the response time.
-Abandoned calls are ignored until their total duration without a response exceeds ``PATIENCE`` times
-the average, and then count as one failure.
+Abandoned calls are ignored until their total duration without a response exceeds ``SLOW_FACTOR``
+times the average, and then count as one failure.
 
 All averages decay at the same rate, so they can be compared without applying the decay first. It is
 enough to compare ``cost = average * exp(t / TAU)``, where ``t`` is the time of the last sample.
@@ -41,7 +41,7 @@ ALIKE = 2.0
 
 Smaller differences are usually measurement noise.
 """
-PATIENCE = 2.0
+SLOW_FACTOR = 2.0
 """The threshold for treating abandoned calls as a failure, as a multiple of the average latency.
 
 If the total time spent waiting for an instance's abandoned calls exceeds this threshold, they count
@@ -132,7 +132,7 @@ class Latency:
         assert elapsed_ns >= 0, "The duration of a call must not be negative."
         if ok is None:
             endpoint.waited_ns += elapsed_ns
-            if endpoint.waited_ns <= PATIENCE * self.usual_ns:
+            if endpoint.waited_ns <= SLOW_FACTOR * self.usual_ns:
                 return False
             endpoint.waited_ns = 0
         self._advance()

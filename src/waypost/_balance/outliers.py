@@ -112,9 +112,9 @@ def note_served(endpoint: TrackedEndpoint) -> None:
     _update_rates(endpoint, 0)
 
 
-def kind_of_sent_failure(elapsed_ns: int, patience_ns: float) -> Failure:
+def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:
     """Classify a failure as a timeout if it took much longer than a normal call."""
-    return "timeout" if elapsed_ns >= max(patience_ns, _SLOWER_NS) else "error"
+    return "timeout" if elapsed_ns >= max(timeout_ns, _SLOWER_NS) else "error"
 
 
 def note_failure(

@@ -17,7 +17,7 @@ from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.explanation import Candidate, Choice
 from waypost._balance.group import Group, sample_of
-from waypost._balance.latency import PATIENCE, Latency
+from waypost._balance.latency import SLOW_FACTOR, Latency
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
@@ -319,7 +319,9 @@ class ServicePool:
             return ""
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
-            failure = outliers.kind_of_sent_failure(elapsed_ns, PATIENCE * self._latency.usual_ns)
+            failure = outliers.kind_of_sent_failure(
+                elapsed_ns, SLOW_FACTOR * self._latency.usual_ns
+            )
         outliers.note_failure(endpoint, failure, now_ns - elapsed_ns, now_ns, self._served_ns)
         peers = sample_of(self._routing.rivals(endpoint)[0])
         for peer in peers:  # The next success of a peer is evidence, so it must be recorded.

@@ -47,7 +47,7 @@ def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) 
     Exit codes: 0 success, 5 --compare found differences.
     """
     ago_ms = round(since * 1000)
-    kind = wire.SIGHTINGS if seen else wire.AUDIT
+    kind = wire.ACCESS_LOG if seen else wire.AUDIT
     work = _compare(ago_ms, server) if compare else _audit(ago_ms, by, kind, server)
     return run(work, "read the audit log", server)
 
@@ -62,14 +62,14 @@ async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
                 continue
             if output.is_for_people():
                 who = (line["time"], line["by"] or "registry", line["address"], line["protocol"])
-                if kind == wire.SIGHTINGS:
+                if kind == wire.ACCESS_LOG:
                     rows.append((*who, line["what"], "; ".join(line["about"]), str(line["count"])))
                 else:
                     rows += [(*who, *_shown(did)) for did in line["did"]]
             else:
                 click.echo(visible_json(text))
     if output.is_for_people():
-        last = "COUNT" if kind == wire.SIGHTINGS else "ERROR"
+        last = "COUNT" if kind == wire.ACCESS_LOG else "ERROR"
         output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
     return exits.OK
 

@@ -276,7 +276,7 @@ class Channel:
         try:
             async with asyncio.timeout(None) as self._attempt:
                 await asyncio.sleep(attempt.wait_ms / 1000)
-                timeout_s = self._connect_timeout_s * attempt.patience
+                timeout_s = self._connect_timeout_s * attempt.timeout_factor
                 return await open_connection(attempt.address, timeout_s, self.identity)
         finally:
             self._attempt = None

@@ -73,7 +73,7 @@ A shorter lease could expire before an idle client has detected a failure and re
 """
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
-TLS_PATIENCE: Final = 3
+TLS_TIMEOUT_FACTOR: Final = 3
 """The factor by which the connect timeout is multiplied for TLS connections.
 
 When a node fails, all of its clients reconnect at the same time, and their TLS handshakes queue up
@@ -490,7 +490,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     connection = Connection(address, origin)
     tls_began = asyncio.Event()
     if fingerprint:
-        timeout_s *= TLS_PATIENCE
+        timeout_s *= TLS_TIMEOUT_FACTOR
     try:
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):

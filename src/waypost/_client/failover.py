@@ -35,7 +35,7 @@ LIVED_MS: Final = 1_000
 
 A connection that closes sooner counts as a failed attempt, so the client backs off.
 """
-PATIENCE_DOUBLINGS: Final = 3
+TIMEOUT_DOUBLINGS: Final = 3
 """The maximum number of times that the connect timeout is doubled.
 
 Without a limit, an unreachable node would delay the attempts on the other nodes for too long.
@@ -47,7 +47,7 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
 
     address: Address
     wait_ms: int
-    patience: int
+    timeout_factor: int
     """The factor by which to multiply the connect timeout."""
 
 
@@ -113,9 +113,9 @@ class Failover:
         """Return the next connection attempt."""
         count = len(self._order)
         wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._random())
-        doublings = PATIENCE_DOUBLINGS if self._was_busy else self._failures // count
-        patience = 1 << min(doublings, PATIENCE_DOUBLINGS)
-        return Attempt(self._order[self._at], wait_ms, patience)
+        doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
+        timeout_factor = 1 << min(doublings, TIMEOUT_DOUBLINGS)
+        return Attempt(self._order[self._at], wait_ms, timeout_factor)
 
     def failed(self, address: Address, why: str, *, is_busy: bool = False) -> None:
         """Record a failed connection attempt. ``is_busy`` means that its handshake timed out."""

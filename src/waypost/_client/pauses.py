@@ -91,26 +91,26 @@ class PauseDetector:
         self._refreshed_s = self._waits_until = -inf
         """The loop times at which the latest refresh began, and the wait after a pause ends."""
 
-    def limit_s(self, patience_s: float) -> float:
+    def limit_s(self, time_left_s: float) -> float:
         """Return the time after which a caller must stop waiting for ``catch_up``."""
-        return max(WAIT_S, min(patience_s, self._timeout_s)) + _STUCK_S
+        return max(WAIT_S, min(time_left_s, self._timeout_s)) + _STUCK_S
 
-    async def catch_up(self, patience_s: float) -> None:
+    async def catch_up(self, time_left_s: float) -> None:
         """Wait until the views are as current as they would be without a pause.
 
         The wait for the registry ends ``WAIT_S`` after a pause. A call that would fail with the old
-        views passes the time that it has left as ``patience_s``. It then waits longer, and starts a
-        round trip even if no pause was detected, because a short one can lose packets too.
+        views passes the time that it has left as ``time_left_s``. It then waits longer, and starts
+        a round trip even if no pause was detected, because a short one can lose packets too.
         """
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
         began_s, connection = self._loop.time(), self._channel.connection
         may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
-        if patience_s > 0 and may_start and connection is not None and not connection.is_silent:
+        if time_left_s > 0 and may_start and connection is not None and not connection.is_silent:
             self._start_refresh(0)
         while self._refresh is not None and self._is_refreshing:
-            patient_s = min(patience_s, WAIT_S if self._is_outage else self._timeout_s)
-            if (left_s := max(self._waits_until, began_s + patient_s) - self._loop.time()) <= 0:
+            wait_s = min(time_left_s, WAIT_S if self._is_outage else self._timeout_s)
+            if (left_s := max(self._waits_until, began_s + wait_s) - self._loop.time()) <= 0:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.

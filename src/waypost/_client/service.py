@@ -248,26 +248,26 @@ class LiveService:
             self.catch_up_blocking()
         return self
 
-    async def catch_up(self, patience_s: float = 0.0) -> None:
+    async def catch_up(self, time_left_s: float = 0.0) -> None:
         """Wait until the pool reflects the changes that a pause may have delayed.
 
         See ``PauseDetector.catch_up``.
         """
         with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
-            async with asyncio.timeout(self._pauses.limit_s(patience_s)):
-                await self._client_loop.run(self._catch_up(patience_s))
+            async with asyncio.timeout(self._pauses.limit_s(time_left_s)):
+                await self._client_loop.run(self._catch_up(time_left_s))
         self._note_caught_up()
 
-    def catch_up_blocking(self, patience_s: float = 0.0) -> None:
+    def catch_up_blocking(self, time_left_s: float = 0.0) -> None:
         """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
         if not self._client_loop.is_here:
             with suppress(Unavailable):
-                work = self._client_loop.submit(self._catch_up(patience_s))
-                work.wait(self._pauses.limit_s(patience_s))
+                work = self._client_loop.submit(self._catch_up(time_left_s))
+                work.wait(self._pauses.limit_s(time_left_s))
             self._note_caught_up()
 
-    async def _catch_up(self, patience_s: float) -> None:
-        await self._pauses.catch_up(patience_s)
+    async def _catch_up(self, time_left_s: float) -> None:
+        await self._pauses.catch_up(time_left_s)
         self.live_view.settle(at_any_cost=True)
         await self.live_view.stored()
 

@@ -68,7 +68,7 @@ AUDIT: Final = 20
 
 The body is the maximum age of the entries in milliseconds, or -1 to fetch the next chunk.
 """
-SIGHTINGS: Final = 21
+ACCESS_LOG: Final = 21
 """The frame kind that requests this node's access log, which records logins, denied requests and
 key reads.
 

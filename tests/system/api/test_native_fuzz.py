@@ -206,7 +206,7 @@ async def listen(peer: Peer) -> None:
 
 async def assert_served(native: NativeHarness, good: Peer, n: int) -> None:
     """Check that the well-behaved client can still write and read."""
-    good.is_polite = True
+    good.responds_to_pings = True
     await good.register("good", f"g-{n % 10}", version=str(n))
     resolved = await good.resolve("good")
     assert {r.instance.id: r.instance.version for r in resolved.records}[f"g-{n % 10}"] == str(n)

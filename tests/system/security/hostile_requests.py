@@ -422,7 +422,7 @@ NATIVE: dict[int, list[object]] = {
     wire.BACKUP: ["begin"],
     wire.ACCESS: [wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
     wire.AUDIT: [0],
-    wire.SIGHTINGS: [0],
+    wire.ACCESS_LOG: [0],
     wire.AGENT_REPORT: [
         *(wire.AgentReport(name, HOST, b"", _RESULTS * 300) for name in (NODE, "odd", "odd")),
         wire.AgentReport("odd-2", "127.1.0.1", HUGE.encode()),
@@ -486,6 +486,6 @@ DENIED = {
     *("POST /v1/acl/logout", "GET /v1/acl/token/self"),
     *("command PutNode", "command DropNode"),
     *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS)),
-    *(f"native {kind}" for kind in (wire.AUDIT, wire.SIGHTINGS)),
+    *(f"native {kind}" for kind in (wire.AUDIT, wire.ACCESS_LOG)),
 }
 """The operations whose requests are all denied. Every other operation needs an authorized one."""

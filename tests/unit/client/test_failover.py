@@ -51,15 +51,15 @@ def test_delay_doubles_after_the_first_round() -> None:
 def test_connect_timeout_doubles_until_a_connection_lasts() -> None:
     failover = Failover([A, B], almost_one)
 
-    patience = []
+    factors = []
     for _ in range(10):
         attempt = failover.next()
-        patience.append(attempt.patience)
+        factors.append(attempt.timeout_factor)
         failover.failed(attempt.address, "connected, but not welcomed within 1 s")
     failover.lost(failover.next().address, "closed by the registry", LIVED_MS)
 
-    assert patience == [1, 1, 2, 2, 4, 4, 8, 8, 8, 8]
-    assert failover.next().patience == 1
+    assert factors == [1, 1, 2, 2, 4, 4, 8, 8, 8, 8]
+    assert failover.next().timeout_factor == 1
 
 
 def test_delay_doubles_up_to_its_cap() -> None:
@@ -209,6 +209,6 @@ def test_slow_handshake_selects_the_longest_timeout() -> None:
 
     failover.failed(failover.next().address, "no handshake response", is_busy=True)
     failover.failed(failover.next().address, "connection refused")
-    assert failover.next().patience == 8
+    assert failover.next().timeout_factor == 8
     failover.lost(failover.next().address, "closed", lived_ms=60_000)
-    assert failover.next().patience == 1
+    assert failover.next().timeout_factor == 1

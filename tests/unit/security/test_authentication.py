@@ -150,7 +150,7 @@ async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer)
     await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
     await server.request(SERVICES, 403, headers=bearer(token[::-1]))
 
-    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.SIGHTINGS)}
+    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.ACCESS_LOG)}
 
     assert entries["pay", "log-in"] == []
     assert entries["pay", "read-key"] == ["pay/a"]

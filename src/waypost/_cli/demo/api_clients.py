@@ -52,7 +52,7 @@ CALLS: Final = 12
 
 With three instances and round-robin balancing, twelve calls reach each instance four times.
 """
-PATIENCE_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 """The request timeout.
 
 The timeout is long so that requests do not fail merely because the machine is busy.
@@ -160,7 +160,7 @@ def xds(address: str, service: str) -> Sees:
         call = channel.unary_unary(WHO)
         while True:
             try:
-                responders.append(call(b"", timeout=PATIENCE_S).decode())
+                responders.append(call(b"", timeout=TIMEOUT_S).decode())
             except library.RpcError:
                 responders.append("")
             yield set(responders) - {""}
@@ -201,7 +201,7 @@ def own_stdout() -> Callable[[dict[str, Any]], None]:
 def _got(url: str) -> Iterator[Any]:
     import httpx2
 
-    with httpx2.Client(timeout=PATIENCE_S) as client:
+    with httpx2.Client(timeout=TIMEOUT_S) as client:
         while True:
             response = client.get(url)
             yield response.json() if response.is_success else {}

@@ -11,7 +11,7 @@ from waypost._cli.demo.processes import DemoFailure, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen, ms_since
 
 REPLICAS: Final = ("tools-1", "tools-2")
-PATIENCE_S: Final = 15.0
+TIMEOUT_S: Final = 15.0
 """How long to wait for the server list to change.
 
 The timeout is long so that the demo also passes on slow machines.
@@ -72,7 +72,7 @@ async def _call_each(urls: list[str]) -> set[str]:
 
 
 async def _wait_for_urls(http: httpx2.AsyncClient, count: int) -> list[str]:
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + TIMEOUT_S
     while True:
         servers = (await http.get("/v0.1/servers")).json()["servers"]
         urls = [remote["url"] for entry in servers for remote in entry["server"]["remotes"]]

@@ -13,7 +13,7 @@ from typing import Final, cast
 import httptools
 import msgspec
 
-from waypost._client.connection import TLS_PATIENCE, error_of
+from waypost._client.connection import TLS_TIMEOUT_FACTOR, error_of
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._client.options import CONNECT_TIMEOUT_S
@@ -108,7 +108,7 @@ class Tunnels:
 
     async def _open(self, tunnel: "_Tunnel") -> None:
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_PATIENCE):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
                 await connect_to_node(tunnel, addresses, self._address.port, self._fingerprint)
                 tunnel.hello = self._hello()

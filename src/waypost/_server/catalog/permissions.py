@@ -438,7 +438,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.AGENT_DNS: _may_run_agent,
     wire.AGENT_TUNNEL: _may_run_agent,
     wire.AUDIT: _is_viewer,
-    wire.SIGHTINGS: _is_viewer,
+    wire.ACCESS_LOG: _is_viewer,
     # The operations of these requests that change something also check for an admin.
     wire.CLUSTER: _is_viewer,
     wire.ACCESS: _is_viewer,

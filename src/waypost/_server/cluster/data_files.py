@@ -23,7 +23,7 @@ _FILES: Final = (*_DATA, "wal-*.tmp", "snap-*.tmp", "newest-wal-*", f"{IDENTITY}
 _FOLDER_FILES: Final = {
     KEYS: ("*-secret", "staged-*", "node.pem"),
     AUDIT: ("*.jsonl",),
-    f"{AUDIT}/sightings": ("*.jsonl",),
+    f"{AUDIT}/access": ("*.jsonl",),
 }
 
 

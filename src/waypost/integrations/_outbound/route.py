@@ -95,12 +95,12 @@ class Route:
             self.is_host = is_machine(host)
         self.looks_again_s = float("inf") if self.is_host else monotonic() + LOOKUP_LASTS_S
 
-    async def catch_up(self, patience_s: float = 0.0) -> None:
+    async def catch_up(self, time_left_s: float = 0.0) -> None:
         """Wait for ``LiveService.catch_up``, on asyncio or on Trio."""
         if any_loop.asyncio_loop() is not None:
-            await self.service.catch_up(patience_s)
+            await self.service.catch_up(time_left_s)
         else:
-            await any_loop.to_thread(partial(self.service.catch_up_blocking, patience_s))
+            await any_loop.to_thread(partial(self.service.catch_up_blocking, time_left_s))
 
     def age(self, now_s: float) -> None:
         self.service.idle_s = 0.0

@@ -59,7 +59,7 @@ def _built(sources: list[Path], *commands: list[str]) -> Path:
         for source in sources:
             shutil.copy(source, place)
         for command in commands:
-            subprocess.run(command, cwd=place, check=True, timeout=400)
+            subprocess.run(command, cwd=place, check=True)
 
     return cached([*map(Path.read_text, sources), *(str(each[1:]) for each in commands)], build)
 

@@ -32,7 +32,7 @@ Attack = Callable[[LocalServer, str], Awaitable[object]]
 async def native(server: LocalServer) -> Peer:
     _, _, port = server.native_address.rpartition(":")
     peer = await Peer.connect(("127.0.0.1", int(port)), 0)
-    peer.is_polite = True
+    peer.responds_to_pings = True
     await peer.hello()
     return peer
 

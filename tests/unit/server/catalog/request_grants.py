@@ -18,7 +18,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.BACKUP: set(),
     wire.ACCESS: set(),
     wire.AUDIT: set(),
-    wire.SIGHTINGS: set(),
+    wire.ACCESS_LOG: set(),
     wire.LOGIN: {ANYTHING},
     # These requests are filtered, concern only the connection, or are authorized per command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},

@@ -185,7 +185,7 @@ def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     enough = REQUESTS[kind]
     viewer = Identity("me", Grants(viewer=True), 1)
     reads = wire.RESOLVE, wire.WATCH, wire.EXPIRED, wire.CHECKS, wire.CLUSTER, wire.ACCESS
-    is_read = kind in (*reads, wire.AUDIT, wire.SIGHTINGS)
+    is_read = kind in (*reads, wire.AUDIT, wire.ACCESS_LOG)
 
     assert may_request(viewer, kind, "orders") == (is_read or ANYTHING in enough)
     assert may_request(Identity("ann", Grants(admin=True), 1), kind, "orders")

@@ -33,7 +33,7 @@ FILES = [
     "keys/cluster-secret",
     "audit",
     f"audit/{FIRST}",
-    f"audit/sightings/{FIRST}",
+    f"audit/access/{FIRST}",
 ]
 
 
@@ -58,8 +58,8 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
         await server.stop()
 
     asyncio.run(fill())
-    (path / "audit" / "sightings").mkdir(parents=True, exist_ok=True)
-    for folder in ("audit", "audit/sightings"):
+    (path / "audit" / "access").mkdir(parents=True, exist_ok=True)
+    for folder in ("audit", "audit/access"):
         (path / folder / FIRST).write_bytes(LINES)
     (segment,) = path.glob("wal-*.log")
     os.truncate(segment, 64 << 10)  # The rest is unused space, which is slow to copy.

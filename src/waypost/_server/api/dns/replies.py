@@ -9,8 +9,8 @@ If the answers do not all fit in a datagram, the reply has as many as fit and se
 Additional records are omitted without setting it (RFC 2181, section 9).
 
 A cached reply is always current, with one exception. For a service with more than ``MANY``
-instances, it may be stale by ``PATIENCE_S`` per instance, because rebuilding it after every change
-would saturate the node.
+instances, it may be stale by ``STALE_PER_INSTANCE_S`` per instance, because rebuilding it after
+every change would saturate the node.
 """
 
 import bisect
@@ -78,7 +78,7 @@ two, because a bit mask is derived from it.
 """
 MANY: Final = 256
 """The instance count above which an answer is too expensive to rebuild on every change."""
-PATIENCE_S: Final = 20e-6
+STALE_PER_INSTANCE_S: Final = 20e-6
 """The time for which a stale answer for a large service may be served, in seconds per instance.
 
 The time to build an answer is also proportional to the number of instances. Scaling both in the
@@ -261,7 +261,7 @@ class Replies:
         cached = _CachedReply(question, answer, rest, limit, self._known.revision)
         cached.revisions = tuple(map(self._service_revision, answer.services))
         if answer.considered > MANY:
-            cached.good_until_s = self._now_s() + answer.considered * PATIENCE_S
+            cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
         self._reshuffle(cached)
         self._store(data[2:].lower(), cached, over_tcp)
         return self._next(data, cached)

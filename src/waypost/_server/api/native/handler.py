@@ -80,7 +80,7 @@ _ADMIN_ACTIONS: Final = {
     wire.BACKUP: "take a snapshot",
     wire.ACCESS: "manage identities and authentication",
     wire.AUDIT: "read the audit log",
-    wire.SIGHTINGS: "read the access log",
+    wire.ACCESS_LOG: "read the access log",
 }
 """A description of each admin-only request, for use in "permission denied" messages."""
 _PER_SERVICE_REQUESTS: Final = (
@@ -338,7 +338,7 @@ class RequestHandler:
                 self._respond_later(
                     frame_id, wire.ALLOWED, lambda: self._features.identities.handle(access)
                 )
-            case wire.AUDIT | wire.SIGHTINGS:
+            case wire.AUDIT | wire.ACCESS_LOG:
                 ago_ms = wire.decode_number(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
             case wire.STATUS:
@@ -515,7 +515,7 @@ class RequestHandler:
         """
         if ago_ms >= 0:
             audit = self._features.identities.audit
-            self._audit_chunks = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
+            self._audit_chunks = audit(ago_ms, of_this_node=kind == wire.ACCESS_LOG)
         return await asyncio.to_thread(next, self._audit_chunks, b"")
 
     # Reads

@@ -134,7 +134,7 @@ class AuditTrail:
         self._wall_ms = wall_ms
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER, _gaps_line)
-        self._access_log = _LineFiles(Path(data_dir) / FOLDER / "sightings")
+        self._access_log = _LineFiles(Path(data_dir) / FOLDER / "access")
         self._last: Revision = self._changes.last_at_start
         self._unwritten: list[bytes] = []
         self._seen: dict[tuple[str, str], _AccessRecord] = {}

@@ -160,10 +160,10 @@ def test_only_large_services_serve_briefly_stale_replies() -> None:
 
     api.catalog.drop("web", "i0000")
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many
-    api.now_s += many * replies.PATIENCE_S
+    api.now_s += many * replies.STALE_PER_INSTANCE_S
     assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 1
     api.catalog.drop("web", "i0001")  # The service now counts as small.
-    api.now_s += many * replies.PATIENCE_S
+    api.now_s += many * replies.STALE_PER_INSTANCE_S
     api.query("web.service.waypost", over_tcp=True)
 
     api.catalog.drop("web", "i0002")

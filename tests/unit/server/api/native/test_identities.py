@@ -66,7 +66,7 @@ BODIES: dict[int, object] = {
     wire.BACKUP: "default",
     wire.ACCESS: wire.AccessRequest("list"),
     wire.AUDIT: 1_000,
-    wire.SIGHTINGS: 1_000,
+    wire.ACCESS_LOG: 1_000,
     wire.AGENT_REPORT: wire.AgentReport("orders", "127.1.0.1"),
     wire.AGENT_DNS: wire.AgentQuery("orders", b"", False),
 }
@@ -157,7 +157,7 @@ async def test_revocation_removes_instances_and_closes_connections(
     assert state.outcome == 1
     assert native.find("orders", "o-1") is None
     for peer in (orders, idle):
-        peer.is_polite = True
+        peer.responds_to_pings = True
         with pytest.raises(Unauthenticated):
             while True:
                 kind, _, body = await peer.frame()

@@ -255,7 +255,7 @@ async def test_idle_check_after_a_blocked_loop_closes_nothing(
     native: NativeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer = await native.connect()
-    peer.is_polite = True
+    peer.responds_to_pings = True
     monkeypatch.setattr(server, "pause", check_started := Mock(wraps=server.pause))
     native.now_ns += int(10e9)
 

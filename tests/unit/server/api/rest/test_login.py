@@ -137,7 +137,7 @@ async def test_login_needs_https_and_is_logged(server: LocalServer) -> None:
     assert await attempt(server, token, 200, CONSOLE | REMOTE | {"X-Forwarded-Proto": "https"})
     assert not await attempt(server, "@/etc/passwd", 401, CONSOLE)
 
-    seen = await lines(server, token, wire.SIGHTINGS)
+    seen = await lines(server, token, wire.ACCESS_LOG)
     assert '"what":"console-log-in","count":2' in seen or seen.count('"console-log-in"') == 2
     assert "console-log-in-failed" in seen
     assert "192.0.2.7: denied" in seen
