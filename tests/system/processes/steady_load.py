@@ -26,7 +26,7 @@ from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost._protocol.addresses import parse_addresses
 from waypost._protocol.commands import Deregister, Refused, Register
-from waypost.errors import WaypostError
+from waypost.errors import Superseded, WaypostError
 from waypost.model import Instance
 
 CLIENTS = 4
@@ -185,6 +185,10 @@ class LoadClient:
     async def register(self, service: str, instance: str, port: str) -> tuple[Result, int]:
         command = Register(Instance(service, instance, "127.1.0.1", int(port)))
         written = await self._writes.write(command, TIMEOUT_S)
+        # A node numbers a change of address before it proposes the write. If a concurrent write to
+        # the same id is applied first, the delayed one is refused and has no effect.
+        while isinstance(written.outcome, Refused) and written.outcome.code == Superseded.code:
+            written = await self._writes.write(command, TIMEOUT_S)
         assert isinstance(written.outcome, int), written
         return OK, written.revision
 
