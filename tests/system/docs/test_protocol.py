@@ -44,7 +44,7 @@ INTERNAL = {
 KINDS = {
     name: number
     for name, number in vars(wire).items()
-    if name.isupper() and isinstance(number, int) and "_" not in name.removeprefix("AGENT_")
+    if isinstance(number, int) and re.fullmatch("(AGENT_|ACCESS_)?[A-Z]+", name)
 }
 
 

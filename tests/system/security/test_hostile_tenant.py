@@ -69,7 +69,7 @@ async def test_every_operation_has_a_hostile_request(server: LocalServer) -> Non
     source = Path(wire.__file__).read_text()
     kinds = {
         int(kind)
-        for kind in re.findall(r"^(?:AGENT_)?[A-Z]+: Final = (\d+)$", source, re.MULTILINE)
+        for kind in re.findall(r"^(?:AGENT_|ACCESS_)?[A-Z]+: Final = (\d+)$", source, re.MULTILINE)
     }
 
     assert set(hostile.HTTP) == set(http_operations(server))
