@@ -128,7 +128,7 @@ async def test_write_that_was_always_refused_raises_the_refusal() -> None:
     async with scenario(timeout=0.4) as (registry, node, _):
         node.responders[wire.WRITE] = always("unavailable", "no leader")
         # Attempts start at 0, 74, 198 and 422 ms, so none is in flight at the timeout.
-        registry._writes.retry._random = lambda: 1 - 1e-9
+        registry._core.writes.retry._random = lambda: 1 - 1e-9
         with pytest.raises(Unavailable, match=r"no leader Tried \d+ times") as caught:
             await registry.deregister("orders", "o1")
         assert type(caught.value) is Unavailable
@@ -216,7 +216,7 @@ async def test_close_fails_pending_writes() -> None:
 async def test_write_stays_in_doubt_if_a_resend_races_its_timeout() -> None:
     async with scenario() as (registry, node, _):
         del node.responders[wire.WRITE]
-        sender, loop = registry._writes, asyncio.get_running_loop()
+        sender, loop = registry._core.writes, asyncio.get_running_loop()
 
         # Resend after the timeout has fired, but before the waiting task resumes.
         loop.call_later(0.2, loop.call_soon, sender._resend_refused)
@@ -228,7 +228,7 @@ async def test_write_is_not_resent_once_the_registry_may_have_forgotten_it() -> 
     async with scenario() as (registry, node, _):
 
         def lose_response_for_long(peer: Peer, frame_id: int) -> None:
-            (batch,) = registry._writes._window.in_flight
+            (batch,) = registry._core.writes._window.in_flight
             batch.sent_at -= RESEND_MAX_S + 1
             peer.fault(frame_id, TimedOut.code, "The leader did not respond.")
 

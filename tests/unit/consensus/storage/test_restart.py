@@ -102,7 +102,7 @@ def test_newer_format_is_rejected() -> None:
         disk.damage(file, start, bytes(copy))
 
     with pytest.raises(
-        CorruptData, match=r"has format 9, but this version .* reads format 2\. Upgrade"
+        CorruptData, match=r"has format 9, but this version .* reads format 3\. Upgrade"
     ):
         opened(disk)
 

@@ -138,7 +138,7 @@ async def test_unreachable_address_is_reported_once_later(
             return (await rest.post(f"{WEB_1}/renew")).get("warnings", [])
         return (await rest.put(WEB_1, body))["warnings"]
 
-    caplog.set_level("INFO", "waypost.server")
+    caplog.set_level("INFO", "waypost.health_checks")
     body = {"host": "127.0.0.1", "port": 1, "ttl": 600}
     assert (await rest.put(WEB_1, body, 201))["warnings"] == []
     await wait_until(lambda: "web/web-1 failed its test" in caplog.text, "the address test fails")
