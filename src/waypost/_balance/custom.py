@@ -14,7 +14,11 @@ from waypost.model import Instance, InstanceId
 
 
 class Endpoint(Protocol):
-    """An instance that can receive a call, as one consumer sees it."""
+    """An instance that can receive a call, as one consumer sees it.
+
+    Do not assign to its attributes. They are the client's own state, and only type checkers reject
+    an assignment, because a check at run time would slow down every call.
+    """
 
     @property
     def id(self) -> InstanceId:
@@ -66,7 +70,8 @@ class Custom:
             if each is chosen:
                 return each
         raise Invalid(
-            f"The policy function returned {chosen!r}. Return one of the endpoints that it "
-            "receives.",
+            f"The policy function returned {chosen!r}, which is not one of the objects that it "
+            "received in this call. Return one of those, not a copy or an endpoint from an earlier "
+            "call.",
             field="policy",
         )

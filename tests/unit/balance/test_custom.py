@@ -1,5 +1,6 @@
 """Tests for policy functions and for the public ``Pool``."""
 
+import copy
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -71,6 +72,22 @@ def test_new_instance_is_offered_gradually() -> None:
 def test_returning_another_object_is_rejected() -> None:
     with pytest.raises(waypost.Invalid, match="returned 'a'"):
         Consumer("a", lambda endpoints: endpoints[0].id).pool.pick()
+
+
+def test_returning_a_copy_is_rejected() -> None:
+    def copy_of_first(endpoints: Sequence[Endpoint]) -> Endpoint:
+        return copy.copy(endpoints[0])
+
+    with pytest.raises(waypost.Invalid, match="not a copy or an endpoint from an earlier call"):
+        Consumer("a", copy_of_first).pool.pick()
+
+
+def test_exception_of_the_function_reaches_the_caller() -> None:
+    def by_price(endpoints: Sequence[Endpoint]) -> Endpoint:
+        return min(endpoints, key=lambda each: each.instance.meta["price"])
+
+    with pytest.raises(KeyError, match="price"):
+        Consumer("a", by_price).pool.pick()
 
 
 def test_unhashable_function_is_rejected() -> None:
