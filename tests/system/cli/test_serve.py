@@ -131,7 +131,7 @@ def test_waiting_node_names_missing_peers_only_to_operators(cli: Cli, tmp_path: 
         operator = cli.run("status", *key, server=address)
         others = [cli.run("status", server=each).err for each in (address, forged)]
 
-    assert "Waiting for late to start" in operator.err
+    assert "Waiting for late." in operator.err
     assert all("waiting for other nodes" in err and "late" not in err for err in others), others
 
 

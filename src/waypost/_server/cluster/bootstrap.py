@@ -180,14 +180,15 @@ class _ClusterSearch:
 
     @property
     def waiting(self) -> str:
-        """A message that lists the peers that have not responded yet, and their last errors."""
+        """A message that lists the peers that this node still needs, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
         causes = (
             with_cause(f"The last request to {address} failed", problem)
             for address, problem in sorted(self._problems.items())
         )
-        return " ".join([f"Waiting for {who} to start.", *causes])
+        # A peer that rejects the requests is already running, so do not claim that it must start.
+        return " ".join([f"Waiting for {who}.", *causes])
 
     @property
     def _known_names(self) -> set[str]:

@@ -7,7 +7,9 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.process_cluster import RawConnection
+from tests.support.waiting import wait_until
 from waypost._protocol.host_port import split_host_port
+from waypost._server.cluster import bootstrap
 from waypost._server.transport import peer_frames
 from waypost.errors import Invalid
 
@@ -40,6 +42,24 @@ async def test_handshake_of_an_unreleased_build_gets_a_fault(
 def test_response_of_an_unreleased_build_is_rejected() -> None:
     with pytest.raises(Invalid, match="earlier, unreleased build"):
         peer_frames.decode_bootstrap_response(peer_frames.encode([1, 5, "old", "c" * 16]))
+
+
+async def test_joining_an_unreleased_build_logs_the_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def respond(*_: object) -> object:
+        return peer_frames.decode_bootstrap_response(peer_frames.encode([1, 5, "old", "c" * 16]))
+
+    monkeypatch.setattr(bootstrap, "send_request", respond)
+    monkeypatch.setattr(bootstrap, "_LOG_EVERY_S", 0.01)
+    async with Cluster(tmp_path, "ab") as cluster:
+        starting = asyncio.create_task(cluster.start("a"))
+        await wait_until(lambda: "earlier, unreleased build" in caplog.text)
+        starting.cancel()
+        await asyncio.wait([starting])
+
+    assert "Waiting for b. The last request" in caplog.text
+    assert "Run this release on every node" in caplog.text
 
 
 def test_handshake_of_a_later_release_is_accepted() -> None:
