@@ -48,10 +48,10 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
 
     \b
     Exit codes: 0 success, 1 unknown instance,
-    5 some consumers did not confirm the drain before the deadline.
+    5 some consumers did not confirm the drain before the deadline, or a node was unreachable.
     """
     drained = await registry.drain(name, instance_id, deadline)
-    confirmation = output.confirmation_text(drained.watchers, drained.unseen)
+    confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     print_result(
         f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted "
@@ -62,14 +62,19 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
         revision=drained.revision,
         watchers=drained.watchers,
         unseen=drained.unseen,
+        unreached=drained.unreached,
     )
-    if not drained.unseen:
-        return exits.OK
-    warn(
-        f"{drained.unseen} of {output.count_text(drained.watchers, 'watcher')} did not confirm "
-        f"the drain within {deadline:g} s. The instance may still get traffic for a short time."
-    )
-    return exits.NOT_AS_WANTED
+    if drained.unseen:
+        warn(
+            f"{drained.unseen} of {output.count_text(drained.watchers, 'watcher')} did not confirm "
+            f"the drain within {deadline:g} s. The instance may still get traffic for a short time."
+        )
+    if drained.unreached:
+        warn(
+            f"Watchers on unreachable nodes ({', '.join(drained.unreached)}) could not confirm the "
+            "drain. If such a node is still running, the instance may get traffic for a short time."
+        )
+    return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK
 
 
 @click.command()
@@ -86,7 +91,7 @@ async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> 
     print_result(f"Returned {name}/{instance_id} to service.", "undrained", name, instance_id)
 
 
-def print_result(words: str, event: str, name: str, instance_id: str, **details: int) -> None:
+def print_result(words: str, event: str, name: str, instance_id: str, **details: object) -> None:
     """Print the result as text on a terminal, or as a JSON event otherwise."""
     if output.is_for_people():
         echo(words)

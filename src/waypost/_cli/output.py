@@ -193,11 +193,12 @@ def count_text(count: int, noun: str, plural: str = "") -> str:
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
-def confirmation_text(watchers: int, unseen: int) -> str:
-    """Describe how many watchers confirmed a drain."""
-    if not watchers:
-        return "with no watchers to wait for"
-    return f"confirmed by {watchers - unseen} of {count_text(watchers, 'watcher')}"
+def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) -> str:
+    """Describe how many watchers confirmed a drain, and which nodes could not be asked."""
+    confirmed = f"confirmed by {watchers - unseen} of {count_text(watchers, 'watcher')}"
+    if unreached:
+        return f"{confirmed}, not counting those on unreachable nodes ({', '.join(unreached)})"
+    return confirmed if watchers else "with no watchers to wait for"
 
 
 def time_text(at_ms: int) -> str:

@@ -160,7 +160,8 @@ class Registration:
 
         Returns:
             The result, whose ``unseen`` field counts the consumers that had not confirmed by the
-            deadline.
+            deadline. Its ``unreached`` field names the nodes whose consumers could not be asked.
+            If there are such nodes, a warning is logged.
 
         Raises:
             Invalid: The deadline is out of range.
@@ -172,9 +173,18 @@ class Registration:
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
         instance = self.instance
-        return await self._session.drain(
+        drained = await self._session.drain(
             instance.service, instance.id, deadline, instance.incarnation
         )
+        if drained.unreached:
+            log.warning(
+                "Consumers on unreachable nodes (%s) could not confirm the drain of %s/%s, and may "
+                "still call it.",
+                ", ".join(drained.unreached),
+                instance.service,
+                instance.id,
+            )
+        return drained
 
     @on_client_loop
     async def deregister(self) -> None:

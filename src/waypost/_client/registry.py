@@ -277,7 +277,7 @@ class Registry:
 
         Returns:
             The result, whose ``unseen`` field counts the consumers that had not confirmed by the
-            deadline.
+            deadline. Its ``unreached`` field names the nodes whose consumers could not be asked.
 
         Raises:
             Invalid: The service name, the id or the deadline is invalid.

@@ -506,7 +506,8 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a drain.
 
-    If ``unseen`` is 0, all watching clients have stopped routing new calls to the instance.
+    If ``unseen`` is 0 and ``unreached`` is empty, all watching clients have stopped routing new
+    calls to the instance.
     """
 
     revision: Revision
@@ -515,6 +516,8 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of clients that watch the service."""
     unseen: int
     """The number of watching clients that did not acknowledge the drain before the deadline."""
+    unreached: tuple[str, ...]
+    """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):

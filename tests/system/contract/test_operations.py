@@ -131,7 +131,7 @@ async def test_drain_waits_for_the_watchers_at_every_node(cluster: Cluster, serv
         seen: list[str] = []
         confirming = [asyncio.create_task(confirm(recorder)) for recorder in recorders]
         drained = await draining.drain(deadline=20)
-        assert (drained.watchers, drained.unseen) == (len(peers), 0)
+        assert (drained.watchers, drained.unseen, drained.unreached) == (len(peers), 0, ())
         assert seen == ["draining"] * len(peers)
         await asyncio.gather(*confirming)
 

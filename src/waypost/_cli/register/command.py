@@ -482,7 +482,7 @@ class _Provider:
         except TimeoutError:
             warn("The instance was not drained because the registry is not responding.")
             return
-        confirmation = output.confirmation_text(drained.watchers, drained.unseen)
+        confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
         self._report("drained", f"Drained, {confirmation}.")
         if self._program is not None:
             await asyncio.sleep(self._linger_s)

@@ -9,7 +9,7 @@ import msgspec
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
@@ -165,23 +165,33 @@ class Cluster:
         node.sessions.renewed(held, node.clock())
         return b""
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
+    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
         """Wait until all watchers of a service on the connected nodes have applied ``revision``.
 
-        If a node does not respond, it is counted as one watcher that has not applied the revision.
+        A member that is not connected is reported instead of awaited. Otherwise, every drain would
+        last until its deadline while one node is down.
         """
         body = peer_frames.encode((service, revision, deadline_ms))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
+        connected = list(self.peers.present)
+        unreached = {member.name for member in self._engine.members.values()}
+        unreached -= {self._me.name, *(hello.name for hello in connected)}
 
-        async def at(nid: int) -> tuple[int, int]:
+        async def at(peer: PeerHello) -> tuple[int, int]:
             try:
-                return _decode_counts(await self.calls.call(nid, SEEN, body, within_s))
+                return _decode_counts(await self.calls.call(peer.nid, SEEN, body, within_s))
             except WaypostError as error:
                 log.info("A peer did not confirm the drain of %s: %s", service, error)
-                return 1, 1
+                unreached.add(peer.name)
+                return 0, 0
 
-        counts = await asyncio.gather(*(at(hello.nid) for hello in self.peers.present))
-        return sum(watchers for watchers, _ in counts), sum(unseen for _, unseen in counts)
+        counts = await asyncio.gather(*map(at, connected))
+        return Drained(
+            revision,
+            watchers=sum(watchers for watchers, _ in counts),
+            unseen=sum(unseen for _, unseen in counts),
+            unreached=tuple(sorted(unreached)),
+        )
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)

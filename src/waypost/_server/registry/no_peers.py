@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.registry.peer_interfaces import Channel, PeerSecurity, Receiver
 from waypost.errors import Invalid, Rejected, Unavailable
 
@@ -59,8 +59,8 @@ class NoPeers:
     async def handle(self, request: ClusterRequest) -> ClusterState:
         raise Rejected(_IN_MEMORY)
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
-        return 0, 0
+    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
+        return Drained(revision, watchers=0, unseen=0, unreached=())
 
     async def call_owner(self, name: str, session: str) -> None:
         raise _not_connected(name)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.transport.peer_frames import Admitted, Invited
 
 
@@ -104,12 +104,11 @@ class PeerNodes(PeerChannels, Protocol):
         """Perform a client's membership request and return the cluster's state."""
         ...
 
-    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
+    async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         Returns:
-            The total number of watchers, and the number that did not acknowledge the revision in
-            time.
+            The result of the drain on the other nodes, without the watchers of this node.
         """
         ...
 

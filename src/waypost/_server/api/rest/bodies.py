@@ -662,8 +662,8 @@ class Done(msgspec.Struct, frozen=True, gc=False):
 class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The result of a drain.
 
-    If ``unseen`` is 0, no watcher sends new requests to the instance. Clients that poll or cache,
-    such as Consul and Eureka clients, are not counted.
+    If ``unseen`` is 0 and ``unreached`` is empty, no watcher sends new requests to the instance.
+    Clients that poll or cache, such as Consul and Eureka clients, are not counted.
     """
 
     revision: Revision
@@ -672,6 +672,8 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The number of native, HTTP and xDS watchers of the service."""
     unseen: int
     """The number of those watchers that have not acknowledged the drain."""
+    unreached: list[str]
+    """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
 
 
 class BatchResult(msgspec.Struct, frozen=True, gc=False):

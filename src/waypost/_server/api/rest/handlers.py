@@ -116,7 +116,8 @@ async def drain(call: Call, body: DrainOrder) -> Response:
     """Mark an instance as draining, and wait until every watcher has seen the change."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
-    return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen))
+    unreached = list(drained.unreached)
+    return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen, unreached))
 
 
 async def undrain(call: Call) -> Response:

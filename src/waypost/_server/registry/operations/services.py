@@ -307,7 +307,7 @@ class NodeRegistry:
         """Mark an instance as draining, and wait until every watcher has acknowledged the change.
 
         The wait times out after ``deadline_ms``. The result includes the number of watchers that
-        did not acknowledge the change in time.
+        did not acknowledge the change in time, and the nodes that could not be asked.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         # Wait for the revision at which the instance last changed, not the revision of this write.
@@ -320,10 +320,12 @@ class NodeRegistry:
             # Count the local watchers now. A task would start too late to count a blocking query,
             # which stops watching as soon as it has seen the change.
             watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
-            watchers_there, unseen_there = await remote
+            others = await remote
         finally:
             remote.cancel()
-        return Drained(revision, watchers + watchers_there, unseen + unseen_there)
+        return Drained(
+            revision, watchers + others.watchers, unseen + others.unseen, others.unreached
+        )
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Mark a draining instance as passing again. Do nothing if it is not draining.

@@ -280,7 +280,7 @@ async def test_drain_waits_for_every_watcher_to_confirm(native: NativeHarness) -
         await watcher.fence()
 
     drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
-    assert drained == wire.Drained(2, 2, 0)
+    assert drained == wire.Drained(2, 2, 0, ())
     assert (await peer.resolve("orders")).records == []
 
 
@@ -296,7 +296,9 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline(native: NativeH
     await watcher.receive(wire.CHANGES, 7)
     watcher.send_frame(wire.SEEN, 7, 2)
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 2, 1)
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
+        2, 2, 1, ()
+    )
     assert native.record("orders", "o-1").health == "draining"
 
 
@@ -306,7 +308,9 @@ async def test_drain_without_watchers_does_not_wait(native: NativeHarness) -> No
 
     frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 0, 0)
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
+        2, 0, 0, ()
+    )
 
 
 async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
@@ -335,4 +339,6 @@ async def test_disconnected_watcher_does_not_delay_a_drain(native: NativeHarness
     await peer.fence()
     watcher.abort()
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 1, 0)
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
+        2, 1, 0, ()
+    )

@@ -90,11 +90,13 @@ function actions({ id, incarnation, health, weight, why }, path) {
     "只要实例健康，消费者就会重新向它发起调用。",
   );
   async function drain() {
-    const { watchers, unseen } = await send("POST", `${path}/drain`, { incarnation, deadline: 5 });
+    const { watchers, unseen, unreached } = await send("POST", `${path}/drain`, { incarnation, deadline: 5 });
     const seen = watchers - unseen;
+    const nodes = unreached.join(", ");
     return t(
-      `Drained. ${seen} of ${watchers} watchers have confirmed.`,
-      `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。`,
+      `Drained. ${seen} of ${watchers} watchers have confirmed.` +
+        (nodes && ` Watchers on unreachable nodes (${nodes}) are not counted.`),
+      `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
     );
   }
   const drainOrUndrain =
