@@ -22,6 +22,7 @@ from waypost._client.extras import require_server
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.wire import (
+    UNREACHABLE,
     AccessRequest,
     ClusterOperation,
     ClusterRequest,
@@ -85,12 +86,12 @@ def init(**options: Any) -> int | None:
         raise click.UsageError("Only a registry in etcd needs this command. Add --etcd URL.")
     settings = etcd_settings(is_member=False, **options)
     require_server()
-    from waypost._server.engine.etcd.log_setup import create_registry
+    from waypost._server.engine.etcd.log_setup import init_registry
     from waypost._server.interop.etcd.client import EtcdClient
 
     async def create() -> None:
         with closing(EtcdClient(settings)) as client:
-            is_new = await create_registry(client, settings.prefix)
+            is_new = await init_registry(client, settings.prefix)
         if not output.is_for_people():
             output.print_json({"prefix": settings.prefix, "created": is_new})
         elif is_new:
@@ -373,6 +374,8 @@ def _print(state: ClusterState) -> None:
 def _row(member: MemberView, last: int) -> list[Any]:
     if member.last_contact_ms == 0:
         last_contact = "-"
+    elif member.last_contact_ms == UNREACHABLE:
+        last_contact = "unreachable"
     else:
         last_contact = (
             "never" if member.last_contact_ms < 0 else f"{member.last_contact_ms / 1000:.1f} s ago"

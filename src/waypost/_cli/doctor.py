@@ -36,7 +36,7 @@ from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,
 )
-from waypost.errors import Unauthenticated, Unavailable, WaypostError
+from waypost.errors import CorruptData, Unauthenticated, Unavailable, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
 """The highest p99 fsync latency that is still rated "good". etcd recommends the same limit."""
@@ -372,6 +372,8 @@ def check_data(directory: Path) -> Finding:
         return Finding("data", "note", f"{directory} is empty, so a node would start with no data.")
     try:
         found = inspect_directory(directory).directory
+    except CorruptData as error:
+        return Finding("data", "bad", error.message)  # The message includes the fix.
     except WaypostError as error:
         return Finding("data", "bad", error.message, "Pass a node's data directory to --data-dir.")
     contents = found.contents

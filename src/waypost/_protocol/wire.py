@@ -660,6 +660,10 @@ class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings for the new engine."""
 
 
+UNREACHABLE: Final = -2
+"""The ``last_contact_ms`` of a member that reaches the responding node, but not the reverse."""
+
+
 class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A cluster node, as seen by the responding node."""
 
@@ -682,7 +686,7 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of milliseconds since this member last communicated with the responding node.
 
     The value is 0 if this member is the responding node, and -1 if the two nodes have never
-    communicated.
+    communicated. On the etcd engine, it is -2 if only the member can connect to the other node.
     """
     admitted_by: str = ""
     """The credential with which the node joined, either ``secret`` or ``invite``.

@@ -9,14 +9,15 @@ from msgspec.structs import replace
 
 from tests.support.native_peer import Peer
 from tests.support.ports import free_port
-from tests.support.secured import administer
+from tests.support.secured import administer, allow
 from tests.support.waiting import wait_until
-from tests.system.etcd.nodes import EtcdNode, diskless
+from tests.system.etcd.nodes import EtcdNode, diskless, running
 from waypost._protocol import wire
 from waypost._protocol.commands import Register, encode_part
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check
 from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -88,6 +89,18 @@ async def test_unreachable_node_is_a_problem_until_it_has_left(settings: EtcdSet
         await wait_until(lambda: a.members == ("a",) and not unreachable(a))
 
 
+async def test_status_shows_a_one_way_link_as_unreachable(
+    settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with diskless(settings, "a") as a, diskless(settings, "b") as b:
+        await wait_until_linked(a, b)
+        monkeypatch.setattr(Peers, "is_up", lambda *_: False)
+
+        _, view = (await a.registry.cluster(wire.ClusterRequest("status"))).members
+
+        assert (view.role, view.last_contact_ms) == ("away", wire.UNREACHABLE)
+
+
 async def test_nodes_without_a_link_do_not_run_the_same_check(settings: EtcdSettings) -> None:
     """Otherwise a node expires the TTL checks that are renewed at the other node."""
     async with (
@@ -104,17 +117,63 @@ async def test_nodes_without_a_link_do_not_run_the_same_check(settings: EtcdSett
         assert sum(each.mine for each in runners) == 20
 
 
-async def test_node_with_another_secret_is_not_linked_but_reported(
-    settings: EtcdSettings, secret: str, tmp_path: Path
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_secret_changes_only_while_no_node_runs(
+    settings: EtcdSettings, secret: str, tmp_path: Path, name: str
 ) -> None:
-    (tmp_path / "other").write_text(generate_cluster_secret())
-    async with (
-        diskless(settings, "a", secret_file=secret) as a,
-        diskless(settings, "b", secret_file=str(tmp_path / "other")) as b,
-    ):
-        await wait_until(lambda: unreachable(a) and unreachable(b))
+    other = tmp_path / "other"
+    other.write_text(generate_cluster_secret())
+    async with diskless(settings, "a", secret_file=secret) as a:
+        await administer(a, "enforce", anyway=True)
+        await wait_until(lambda: a.epoch.is_expirer)
 
-        assert not [*links_of(a).present, *links_of(b).present]
+        with pytest.raises(Invalid, match="different cluster secret than the running node a"):
+            async with diskless(settings, name, secret_file=str(other)):
+                pass
+        with pytest.raises(Invalid, match="does not have the cluster secret"):
+            async with diskless(settings, name):
+                pass
+        await allow(a, "orders")
+        assert not a.fatal_errors
+
+    async with (
+        diskless(settings, "a", secret_file=str(other)) as a,
+        diskless(settings, "b", secret_file=str(other)) as b,
+    ):
+        await wait_until_linked(a, b)
+
+
+async def test_diskless_node_needs_the_secret_of_stopped_members(
+    settings: EtcdSettings, tmp_path: Path
+) -> None:
+    right, wrong = tmp_path / "right", tmp_path / "wrong"
+    for path in (right, wrong):
+        path.write_text(generate_cluster_secret())
+    config = NodeConfig(
+        name="a", data_dir=str(tmp_path / "a"), secret_file=str(right), must_be_secured=True
+    )
+    where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
+    async with running(config) as a:
+        await a.registry.cluster(wire.ClusterRequest("switch", engine="etcd", settings=where))
+        await allow(a, "orders")
+
+    with pytest.raises(Invalid, match="different cluster secret than the members"):
+        async with diskless(settings, "b", secret_file=str(wrong)):
+            pass
+    async with diskless(settings, "b", secret_file=str(right)) as b:
+        assert b.node.catalog.mode == "enforced"
+
+
+@pytest.mark.parametrize(("first", "second"), [("192.0.2.1:1", ""), ("", "192.0.2.1:1")])
+async def test_loopback_and_other_addresses_do_not_mix(
+    settings: EtcdSettings, first: str, second: str
+) -> None:
+    async with diskless(settings, "a", address=first) as a:
+        await wait_until(lambda: a.epoch.is_expirer)
+
+        with pytest.raises(Invalid, match="Use --host or --advertise"):
+            async with diskless(settings, "b", address=second):
+                pass
 
 
 async def test_peer_needs_the_secret_and_the_key_that_etcd_lists(

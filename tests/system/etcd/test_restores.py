@@ -13,7 +13,7 @@ from tests.system.etcd.nodes import diskless, running
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.engine.etcd.log_setup import create_registry
+from waypost._server.engine.etcd.log_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd.client import EtcdClient
@@ -32,7 +32,7 @@ async def accept_loss(settings: EtcdSettings) -> None:
 
 
 async def test_newly_started_diskless_node_detects_a_restore(
-    server: EtcdServer, tmp_path: Path
+    server: EtcdServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings, ids = settings_of(server), set[str]()
     for turn in range(2):  # The second backup is taken from an etcd that was itself restored.
@@ -48,7 +48,10 @@ async def test_newly_started_diskless_node_detects_a_restore(
             with pytest.raises(CorruptData, match=f"{evidence}.*--accept-data-loss"):
                 async with diskless(settings):
                     pass
+        with closing(EtcdClient(settings)) as client, pytest.raises(CorruptData, match="restored"):
+            await init_registry(client, settings.prefix)
         await accept_loss(settings)
+        assert caplog.text.count("revoke them again") == turn + 1
 
     async with diskless(settings) as a:
         assert set(a.local()) == {"o-0", "o-1"}
@@ -199,3 +202,19 @@ async def test_node_with_a_secret_does_not_replace_a_lost_registry(
         async with diskless(settings, secret_file=str(secret)):
             pass
     assert b"/init" not in etcd.ctl("get", "--prefix", "--keys-only", f"{settings.prefix}/")
+
+
+@pytest.mark.parametrize("has_current", [False, True])
+async def test_init_rejects_an_incomplete_registry(
+    etcd: EtcdServer, settings: EtcdSettings, has_current: bool
+) -> None:
+    async with diskless(settings) as a:
+        deleted = a.epoch.keys.prefix if has_current else f"{settings.prefix}/current"
+    etcd.ctl("del", "--prefix", deleted)
+
+    with closing(EtcdClient(settings)) as client:
+        with pytest.raises(CorruptData, match="delete the whole prefix"):
+            await init_registry(client, settings.prefix)
+        etcd.ctl("del", "--prefix", f"{settings.prefix}/")
+        assert await init_registry(client, f"{settings.prefix}/nested")
+        assert await init_registry(client, settings.prefix)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,8 @@ from tests.system.etcd.nodes import diskless
 from waypost._protocol.commands import Register, encode_part
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.engine.etcd.log_setup import create_registry
+from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.transport import peer_frames
 from waypost.errors import Invalid, Rejected, Unavailable
@@ -98,6 +100,27 @@ async def test_revisions_continue_into_etcd_and_back(
         return sorted(key.rsplit(b"/", 1)[1] for key in keys) == [b"current", b"init", b"seal"]
 
     await wait_until(has_only_markers)
+
+
+async def test_switch_rejects_only_the_prefix_of_another_registry(
+    cluster: Cluster, settings: EtcdSettings, etcd: EtcdServer
+) -> None:
+    a, current = cluster.up["a"], f"{settings.prefix}/current"
+    with closing(EtcdClient(settings)) as client:
+        await create_registry(client, settings.prefix)
+    with pytest.raises(Invalid, match="used by another registry"):
+        await switch(a, "etcd", settings)
+    for value in ('{"format":1,"cluster":"00","epoch":""}', "another program"):
+        await asyncio.to_thread(etcd.ctl, "put", current, value)
+        with pytest.raises(Invalid, match="Choose another prefix"):
+            await switch(a, "etcd", settings)
+    await cluster.register("a", "unchanged")
+    assert a.registry.status().epoch == 1
+
+    await asyncio.to_thread(etcd.ctl, "del", current)
+    for engine in ("etcd", "raft", "etcd"):
+        await switch(a, engine, settings)
+    await cluster.register("a", "back")
 
 
 async def test_diskless_node_is_a_member_until_the_cluster_leaves_etcd(

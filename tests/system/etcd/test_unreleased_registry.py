@@ -18,7 +18,7 @@ async def test_unreleased_registry_is_left_unchanged(
 ) -> None:
     prefix = settings.prefix.encode()
     everything = [rpc.get(prefix + b"/", prefix + b"0")]
-    options = ["--etcd", settings.endpoints[0], "--etcd-prefix", settings.prefix, "--name", "a"]
+    options = ["--etcd", settings.endpoints[0], "--etcd-prefix", settings.prefix]
     with contextlib.closing(EtcdClient(settings)) as client:
         for puts in json.loads((SAMPLES / "unreleased/etcd.json").read_text()):
             await client.txn(
@@ -26,10 +26,10 @@ async def test_unreleased_registry_is_left_unchanged(
             )
         before = (await client.snapshot_of(everything)).ranges[0].kvs
 
-        result = await asyncio.to_thread(
-            Cli(tmp_path).spawn, "serve", *options, "--accept-data-loss", *FREE_PORTS
-        )
+        serve = "serve", "--name", "a", "--accept-data-loss", *FREE_PORTS
+        for command in (serve, ("cluster", "init")):
+            result = await asyncio.to_thread(Cli(tmp_path).spawn, *command, *options)
 
-        assert result.code == 65
-        assert "was written by an earlier, unreleased build" in result.err
+            assert result.code == 65
+            assert "was written by an earlier, unreleased build" in result.err
         assert (await client.snapshot_of(everything)).ranges[0].kvs == before != []

@@ -19,7 +19,7 @@ import msgspec
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol import wire
-from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.wire import UNREACHABLE, ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
@@ -320,10 +320,14 @@ class Membership:
             raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
         body = msgspec.msgpack.encode(settings)
         others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
-        responses = await asyncio.gather(
-            self._handle_preflight(self._me.nid, body),
-            *(self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others),
-        )
+        calls = [self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others]
+        own = self._handle_preflight(self._me.nid, body)
+        checks = [asyncio.create_task(each) for each in (own, *calls)]
+        try:
+            responses = await asyncio.gather(*checks)
+        finally:
+            for check in checks:  # The first failure leaves the other checks running.
+                check.cancel()
         ids = sorted({response.decode() for response in responses})
         if len(ids) > 1:
             raise Invalid(
@@ -477,6 +481,10 @@ class Membership:
             # At least 1, because 0 identifies the responding node.
             elapsed_ms = max(1, (self._clock() - last_contact_ns) // 1_000_000)
             last_contact_ms = elapsed_ms if last_contact_ns else -1
+            # In etcd, a member keeps up with the log even if no other node can connect to it.
+            is_one_way = self._peers.hello_of(nid) is not None and not self._peers.is_up(nid)
+            if is_one_way and votes and status.epoch.engine == ETCD:
+                last_contact_ms = UNREACHABLE
         is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
         if not votes:

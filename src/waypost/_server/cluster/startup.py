@@ -47,6 +47,7 @@ from waypost._server.cluster.peer_health import missing_members
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
 from waypost._server.cluster.watched_disk import WatchedDisk
+from waypost._server.engine.etcd.admission import require_secret
 from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log_setup import find_epoch
@@ -204,8 +205,7 @@ async def _open_over_etcd(
     try:
         assert external_logs.present is not None
         await external_logs.present.enter(engine)
-        is_new = not (node.revision or await external_logs.present.node_leases.any_is_alive())
-        _require_secret(node)
+        is_new = not (node.revision or await external_logs.present.node_leases.read_alive())
     except BaseException:
         await engine.stop()
         raise
@@ -234,22 +234,9 @@ async def _open_over_etcd(
     return node
 
 
-def _require_secret(node: Node) -> None:
-    """Raise ``Invalid`` if a diskless node lacks the secret of a secured registry.
-
-    Such a node would accept unauthenticated peers, and peers are trusted with all data.
-    """
-    if node.catalog.mode != "open" and not node.fingerprint:
-        raise Invalid(
-            "The registry in etcd is secured, but this node does not have the cluster secret. "
-            "Start the node with --secret-file.",
-            field="secret",
-        )
-
-
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
     try:
-        _require_secret(node)
+        require_secret(node)
     except Invalid as error:
         engine.fail(error)
 

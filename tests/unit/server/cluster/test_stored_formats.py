@@ -9,6 +9,7 @@ import pytest
 from tests.support.nodes import running_server
 from tests.support.paths import ROOT, SAMPLES
 from tests.support.processes import FREE_PORTS, Cli
+from waypost._cli.doctor import check_data
 from waypost._server.cluster.directory_identity import FORMAT
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.cluster.startup import NodeConfig
@@ -122,6 +123,12 @@ def test_commands_leave_unreleased_directory_unchanged(unreleased: Path, command
 
     assert (result.code, UNRELEASED in result.err) == (65, True), result
     assert files_in(unreleased) == before
+
+
+def test_doctor_adds_no_remedy_for_unreleased_directory(unreleased: Path) -> None:
+    finding = check_data(unreleased)
+
+    assert (finding.state, UNRELEASED in finding.what, finding.remedy) == ("bad", True, "")
 
 
 def test_serve_leaves_unreleased_directory_unchanged(unreleased: Path) -> None:

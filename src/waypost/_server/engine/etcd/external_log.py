@@ -24,6 +24,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -43,11 +44,12 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump
+from waypost._server.engine.etcd.admission import require_compatible
 from waypost._server.engine.etcd.expirer import Expirer
 from waypost._server.engine.etcd.layout import NO_MEMBER, LiveNode, ballot_in, keys_of
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import Found
-from waypost._server.engine.etcd.log_setup import clear, open_epoch
+from waypost._server.engine.etcd.log_setup import clear, open_epoch, require_usable_prefix
 from waypost._server.engine.etcd.node_leases import NodeLeases
 from waypost._server.engine.etcd.preflight import preflight, require_private
 from waypost._server.engine.member_engine import MemberEngine
@@ -105,7 +107,9 @@ class EtcdEpoch:
         self.keys = keys_of(root, me.hello.cluster, epoch)
         node = me.node
         self.log = EtcdLog(client, self.keys, node.name, self, node.clock)
-        self._own = LiveNode(me.hello.nid, me.hello.address, node.keys.key_hash)
+        self._own = LiveNode(
+            me.hello.nid, me.hello.address, node.keys.key_hash, node.keys.fingerprint
+        )
         self.node_leases = NodeLeases(
             client, self.keys, node.name, self._own, node.clock, self._nodes_changed
         )
@@ -222,11 +226,18 @@ class EtcdEpoch:
         self._engine, core = engine, self._core
         self.expirer = Expirer(self._me.node, engine, core, self.log, self.node_leases)
         await self._until_applied()
-        await self.log.start(await self._find())
+        found = await self._find()
+        admit = None if self._me.hello.has_disk else partial(self._admit, found)
+        await self.log.start(found, admit)
         await self._until_applied()
         if not self.is_over:
             engine.external_log_changed()
             log.info("Joined epoch %d in etcd at %s.", self.epoch.number, self.client.endpoint)
+
+    async def _admit(self, found: Found) -> None:
+        await self._until_applied()
+        running = await self.node_leases.read_alive()
+        require_compatible(self._me.node, self._own.address, self.epoch, found.init, running)
 
     async def _until_applied(self) -> None:
         """Wait until the engine has applied every entry, which may involve loading a snapshot."""
@@ -248,6 +259,7 @@ class EtcdEpoch:
             held=held,
             chain=core.chain,
             is_member=me.hello.has_disk,
+            fingerprint=me.node.fingerprint,
         )
 
     async def _wait_for_turn(self) -> None:
@@ -381,7 +393,7 @@ class EtcdLogs:
         """Check that this node's credentials allow it to use etcd. Return the etcd cluster id.
 
         Raises:
-            Invalid: At least one check failed. The message lists all problems.
+            Invalid: At least one check failed, or the prefix belongs to another registry.
         """
         await asyncio.to_thread(load_grpc)  # Importing gRPC would block the event loop.
         if self._me.node.catalog.identities.is_enforced:
@@ -396,6 +408,7 @@ class EtcdLogs:
             if findings := await preflight(client, where.prefix, state_bytes=state_bytes):
                 problem = f"Node {self._me.node.name} cannot use etcd."
                 raise Invalid(" ".join((problem, *findings)), field="etcd")
+            await require_usable_prefix(client, where.prefix, self._me.hello.cluster)
         except BaseException:
             client.close()
             raise

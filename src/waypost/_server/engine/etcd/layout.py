@@ -134,6 +134,8 @@ class LiveNode(msgspec.Struct, frozen=True):
     address: str
     key: bytes
     """The hash of the public key that the node presents to its peers, or b"" without a secret."""
+    fingerprint: str = ""
+    """The fingerprint of the secret with which the node joined, or "" without a secret."""
 
 
 class Init(msgspec.Struct, frozen=True):
@@ -158,6 +160,8 @@ class Init(msgspec.Struct, frozen=True):
     """A number by which etcd's Raft index has exceeded its revision (see ``restores``)."""
     registry_id: str = ""
     """The cluster id that clients see since a restore was accepted, or "" if there was none."""
+    fingerprint: str = ""
+    """The fingerprint of the secret that the members with a disk had when the epoch began."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ Invariants:
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
@@ -150,11 +150,12 @@ class EtcdLog:
 
     # Lifecycle
 
-    async def start(self, found: Found) -> None:
+    async def start(self, found: Found, admit: Callable[[], Awaitable[None]] | None = None) -> None:
         """Start following the log in etcd.
 
         This delivers the entries that were already read into ``found``, takes over this node's
-        name in etcd, and starts watching for new entries.
+        name in etcd, and starts watching for new entries. Taking over the name stops any other
+        node that has it, so ``admit`` runs first and may refuse this node by raising an error.
         """
         self.base, self._registry_id = found.init.s, found.init.registry_id
         # Reset the position, in case an earlier call failed partway.
@@ -162,6 +163,8 @@ class EtcdLog:
         await self._take(found)
         if self.is_sealed:
             return
+        if admit is not None:
+            await admit()
         await self.writer.take_over()
         self.fresh_ns = self._confirmed_ns = self._clock()
         parts = (

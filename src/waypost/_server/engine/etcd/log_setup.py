@@ -8,6 +8,7 @@ appending.
 import asyncio
 import hashlib
 import logging
+import re
 import secrets
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -49,6 +50,8 @@ A step normally needs two attempts, one to write a key and one to read it back. 
 allow for timeouts.
 """
 _ENGINE: Final = "etcd"
+_EPOCH_KEY: Final = re.compile(rb"[0-9a-f]{16}/[0-9a-f]{16}/")
+"""The start of an epoch's keys after the prefix. Other keys may belong to a nested prefix."""
 
 
 class State(msgspec.Struct, frozen=True):
@@ -78,6 +81,40 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
             continue  # The next attempt shows whether this one succeeded.
         return response.succeeded or response.ranges[0].one.value == value
     raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
+
+
+async def init_registry(client: EtcdClient, root: str) -> bool:
+    """Create a registry like ``create_registry``, and check that nodes can use an existing one.
+
+    Raises:
+        CorruptData: The existing registry has another format, was restored or is incomplete.
+    """
+    key, prefix = current_key(root), f"{root.rstrip('/')}/".encode()
+    # Read the keys first, so that those of a concurrently created registry are not remains.
+    stored = await client.range(rpc.range_request(prefix, prefix[:-1] + b"0", keys_only=True))
+    named = (await client.range(rpc.range_request(key))).one
+    if not named.create_revision:
+        if any(_EPOCH_KEY.match(kv.key, len(prefix)) for kv in stored.kvs):
+            raise CorruptData(
+                f"The etcd key {key.decode()} is missing, but other keys of a registry remain. "
+                "Restore etcd from a backup. To start again with an empty registry, delete the "
+                "whole prefix first."
+            )
+        return await create_registry(client, root)
+    keys = keys_of(root, *await find_epoch(client, root, may_create=False))
+    await require_not_restored(client, keys)
+    await _require_never_created(client, keys, key, named)
+    return False
+
+
+async def require_usable_prefix(client: EtcdClient, root: str, cluster: str) -> None:
+    """Raise ``Invalid`` if the etcd prefix ``root`` belongs to anything except ``cluster``."""
+    key = current_key(root)
+    named = (await client.range(rpc.range_request(key))).one
+    try:
+        _check_root(root, cluster, key, named)
+    except CorruptData as error:
+        raise Invalid(error.message, field="etcd-prefix") from None
 
 
 async def find_epoch(
@@ -129,6 +166,7 @@ async def open_epoch(
     held: int = 1,
     chain: int = 0,
     is_member: bool = False,
+    fingerprint: str = "",
 ) -> Found:
     """Create the log of an epoch if it does not exist, and read the part that this node is missing.
 
@@ -137,7 +175,8 @@ async def open_epoch(
     returns the initial registry state, and ``chain`` is the header checksum of the preceding entry.
 
     If ``is_member`` is set, the initial state must match the state in etcd, and the preflight check
-    is skipped because the cluster has already run it.
+    is skipped because the cluster has already run it. ``fingerprint`` identifies the
+    members' secret.
 
     Raises:
         CorruptData: The log in etcd belongs to another epoch, starts from a different state or was
@@ -181,6 +220,7 @@ async def open_epoch(
             f"{client.cluster_id:x}",
             node,
             chain,
+            fingerprint=fingerprint if is_member else "",
         )
         try:
             response = await client.txn(
@@ -253,7 +293,8 @@ def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
 def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> None:
     if named.create_revision and decoded(named.value, Current, key).cluster != cluster:
         raise Invalid(
-            f"The etcd prefix {root} is used by another registry. Choose another prefix.",
+            f"The etcd prefix {root} is used by another registry. Choose another prefix with "
+            "--etcd-prefix.",
             field="etcd-prefix",
         )
 

@@ -74,10 +74,11 @@ class NodeLeases:
         The node that holds the key is responsible for expiring the sessions of failed nodes.
         """
 
-    async def any_is_alive(self) -> bool:
-        """Return True if etcd has a liveness key. Unlike ``alive``, this works before ``start``."""
+    async def read_alive(self) -> dict[str, LiveNode]:
+        """Read the live nodes from etcd. Unlike ``alive``, this works before ``start``."""
         response = await self._client.snapshot_of([rpc.get(self._keys.alive, self._keys.alive_end)])
-        return bool(response.ranges[0].kvs)
+        living = response.ranges[0].kvs
+        return {self._name(kv.key): decoded(kv.value, LiveNode, kv.key) for kv in living}
 
     async def start(self) -> None:
         """Register this node as alive, retrying on errors, and start watching the other nodes."""

@@ -13,6 +13,7 @@ be used again.
 """
 
 import contextlib
+import logging
 import secrets
 from typing import Final
 
@@ -23,6 +24,8 @@ from waypost._server.engine.etcd.layout import Init, Keys, decoded
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
+
+log = logging.getLogger("waypost.consensus.etcd")
 
 _RESTORED: Final = "restored"
 """The value that replaces the etcd cluster id in ``P/init`` once a restore has been detected."""
@@ -110,6 +113,11 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     # Write unconditionally, because a starting node may update the key at the same time.
     value = msgspec.json.encode(await _with_position(client, keys, init, index))
     await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
+    log.warning(
+        "Accepted the loss of all writes since the backup of etcd, and changed the cluster id to "
+        "%s. Identities and tokens that were revoked since then are valid, so revoke them again.",
+        init.registry_id,
+    )
 
 
 async def read_registry_id(client: EtcdClient, keys: Keys) -> str | None:
