@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -120,6 +121,7 @@ def test_grpc_authenticates_with_a_certificate(
     )
 
 
+@pytest.mark.prove
 def test_grpc_follows_a_split_to_one_percentage_point(
     registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +138,9 @@ def test_grpc_follows_a_split_to_one_percentage_point(
         client = stack.enter_context(Client(tmp_path / "grpc", command))
         poll_until(lambda: set(client.command("200")) == {"old", "new-1", "new-2"}, client.log)
 
-        counts = client.command("20000")
+        counts = Counter[str]()
+        for _ in range(20):
+            counts.update(client.command("1000"))
 
     print(counts)
     assert set(counts) == {"old", "new-1", "new-2"}
