@@ -126,10 +126,10 @@ def _run_for(
     """
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
-    outcomes = [
-        refused or run_as_owner(catalog, acts_for, command, COMMANDS[type(command)])
-        for command in commands
-    ]
+    outcomes: list[Outcome] = []
+    for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
+        run = COMMANDS[type(command)]
+        outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
     catalog.applied.attributed.append((acts_for, commands, outcomes))
     return outcomes
 

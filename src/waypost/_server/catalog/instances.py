@@ -54,9 +54,8 @@ WHY_DEREGISTERED = "deregistered"
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
-    key = command.instance.service, command.instance.id
-    layer = catalog.overrides.layers.get(key)
-    if layer is None:
+    key, layers = (command.instance.service, command.instance.id), catalog.overrides.layers
+    if not layers or (layer := layers.get(key)) is None:
         return _register(catalog, command)
     outcome = _register(catalog, overridden(command, layer.values))
     if not isinstance(outcome, Refused):

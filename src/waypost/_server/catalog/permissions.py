@@ -219,7 +219,10 @@ def _may_register(identity: Identity, command: Register) -> bool:
     patterns, instance = identity.grants.register, command.instance
     return (
         covers(patterns, instance.service)
-        and (not instance.meta or all(covers(patterns, alias) for alias in _aliases(instance)))
+        and (
+            _RENAMING_KEYS.isdisjoint(instance.meta)
+            or all(covers(patterns, alias) for alias in _aliases(instance))
+        )
         and (not command.session or _may_use_session(identity, command.session))
     )
 
@@ -237,8 +240,6 @@ def _may_override(identity: Identity, command: Override) -> bool:
 
 
 def _aliases(instance: Instance) -> list[str]:
-    if not instance.meta:
-        return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     # Eureka clients compare addresses in uppercase, and "orders.team-a" refers to team-a/orders.
     names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]

@@ -49,9 +49,11 @@ def prepare_commands(
     Return True if at least one command is not a deregistration. ``checks_from`` authorizes the
     client's checks, and records its address in them.
     """
-    cost = sum(map(cost_of, commands))
     # The error for a single command names the field that is too large.
-    if not commands or (cost > COMMANDS_PER_WRITE_MAX and len(commands) > 1):
+    if (
+        len(commands) != 1
+        and not 0 < (cost := sum(map(cost_of, commands))) <= COMMANDS_PER_WRITE_MAX
+    ):
         raise Invalid(
             f"The write has {cost} commands and check definitions. Send 1 to "
             f"{COMMANDS_PER_WRITE_MAX} per frame.",

@@ -248,9 +248,9 @@ class RequestHandler:
         self._connection.write_began()
         if principal is None:
             origin = Origin(self.client, frame_id) if self.client else None
-            node.offer(encode_part(write), self, frame_id, origin, NATIVE)
+            node.offer(encode_part(write), self, frame_id, origin, NATIVE, write)
         else:
-            principal.offer(write, self, frame_id, self.client)
+            principal.offer(write, self, frame_id, self.client, is_decoded=True)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Send the outcomes of a committed write to the client."""

@@ -7,7 +7,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from heapq import nsmallest
-from itertools import islice
+from itertools import islice, repeat
 from statistics import median
 from typing import Final
 
@@ -40,6 +40,8 @@ _SAMPLE_NS: Final = 1_000_000_000
 """The interval between samples of a counter, which bounds the number of samples in the window."""
 _SCAN_STEPS: Final = 1_000
 """The number of instances to examine per tick, which takes about 2 ms."""
+_SCAN_PAUSE_TICKS: Final = 10
+"""The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _NAMES_MAX: Final = 5
 """The maximum number of service names in a message, which keeps the message on a few lines."""
 
@@ -120,7 +122,7 @@ class Monitor:
                 return
 
     def _scan_changed(self) -> Iterator[bool]:
-        """Update the set of services that are down, in small steps. Yield True when idle."""
+        """Update the set of services that are down, in small steps. Yield True to end a tick."""
         while True:
             while self._changed:
                 name, is_down = self._changed.pop(), False
@@ -131,7 +133,7 @@ class Monitor:
                     yield False
                 (self._down.add if is_down else self._down.discard)(name)
                 yield False
-            yield True
+            yield from repeat(True, _SCAN_PAUSE_TICKS)
 
 
 def _check_files() -> Iterator[NodeProblem]:

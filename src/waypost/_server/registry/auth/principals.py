@@ -157,6 +157,7 @@ class Principal:
         request_id: int,
         client: str | None = None,
         protocol: str = "",
+        is_decoded: bool = False,
         is_second: bool = False,
     ) -> None:
         """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``.
@@ -167,6 +168,7 @@ class Principal:
             request_id: The number that is passed to ``owner``.
             client: The client id that, together with ``request_id``, deduplicates the write.
             protocol: The protocol for the history, if it differs from the principal's protocol.
+            is_decoded: Whether all values in ``commands`` came from a MessagePack decoder.
             is_second: Whether this is the retry of a write whose identity has changed.
         """
         acts_for, usage = self._acts_for, self.usage
@@ -175,7 +177,8 @@ class Principal:
             acts_for = self._acts_for = ActFor(
                 identity.name, identity.generation, self.protocol, self.address, quota
             )
-        part = encode_part([acts_for, *commands])
+        whole = [acts_for, *commands]
+        part = encode_part(whole)
         if usage is not None:
             try:
                 usage.begin_write(len(commands), len(part))
@@ -188,7 +191,7 @@ class Principal:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
             origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
-        self._writes.offer(part, write, request_id, origin, protocol)
+        self._writes.offer(part, write, request_id, origin, protocol, whole if is_decoded else None)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)

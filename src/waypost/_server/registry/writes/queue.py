@@ -88,18 +88,20 @@ class WriteQueue:
         request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
+        decoded: list[Command] | None = None,
     ) -> None:
         """Queue a write and report its outcome to ``owner``.
 
         ``part`` is the result of ``encode_part``. ``origin`` is a deduplication id, which ensures
         that the write takes effect only once even if the client resubmits it to another node.
+        If the commands came from a MessagePack decoder, pass them as ``decoded`` to save time.
 
         Raises:
             msgspec.DecodeError: The write is malformed, and would stop every node that applied it.
         """
         # The leader must apply exactly the values that the other nodes decode. For example, the
         # decoder converts an integer weight to a float.
-        commands = decode_part(part)
+        commands = decoded or decode_part(part)
         if self.failure is not None:
             owner.failed(request_id, self.failure)
             return
