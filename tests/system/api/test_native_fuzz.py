@@ -20,6 +20,7 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.frame_kinds import FRAME_KINDS, REQUEST_KINDS
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE, Peer
 from tests.support.waiting import wait_until
@@ -28,12 +29,7 @@ from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
 from waypost._protocol.frames import encode_frame
 from waypost.model import Instance, Query
 
-KINDS = sorted(
-    each
-    for name, each in vars(wire).items()
-    if name.isupper() and isinstance(each, int) and each < 60
-)
-REQUESTS = [kind for kind in KINDS if kind < wire.WELCOME]
+KINDS = sorted(FRAME_KINDS.values())
 
 # Hostile input
 
@@ -158,7 +154,7 @@ def odd_bodies(rng: random.Random) -> bytes:
     }
     frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))]
     for _ in range(20):
-        kind = rng.choice(REQUESTS) if rng.random() < 0.9 else rng.randrange(256)
+        kind = rng.choice(REQUEST_KINDS) if rng.random() < 0.9 else rng.randrange(256)
         body = value(rng)
         if kind in templates and rng.random() < 0.7:
             body = with_random_field(rng, templates[kind])
@@ -263,7 +259,9 @@ bodies = st.binary(max_size=40) | st.recursive(
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.lists(st.tuples(st.sampled_from([*REQUESTS, wire.WELCOME, 255]), bodies), max_size=12))
+@given(
+    st.lists(st.tuples(st.sampled_from([*REQUEST_KINDS, wire.WELCOME, 255]), bodies), max_size=12)
+)
 async def test_every_request_gets_one_response_of_its_kind(
     data: list[tuple[int, bytes]],
 ) -> None:

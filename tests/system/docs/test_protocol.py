@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
+from tests.support.frame_kinds import FRAME_KINDS
 from tests.support.native_harness import native_harness
 from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE
 from tests.support.paths import ROOT
@@ -40,11 +41,6 @@ INTERNAL = {
     # The key commands that the other APIs use.
     *(commands.Transact, *get_args(commands.KeyCommand)),
     *get_args(commands.Operation),
-}
-KINDS = {
-    name: number
-    for name, number in vars(wire).items()
-    if isinstance(number, int) and re.fullmatch("(AGENT_|ACCESS_)?[A-Z]+", name)
 }
 
 
@@ -122,8 +118,8 @@ def test_every_struct_field_is_documented(name: str) -> None:
 def test_every_kind_is_documented_with_its_responses() -> None:
     documented = {cells[1]: (int(cells[0]), cells[3]) for cells in rows(section("Kinds"))}
 
-    assert {name: number for name, (number, _) in documented.items()} == KINDS
-    names = {number: name for name, number in KINDS.items()}
+    assert {name: number for name, (number, _) in documented.items()} == FRAME_KINDS
+    names = {number: name for name, number in FRAME_KINDS.items()}
     for request, responses in RESPONSES.items():
         listed = set(re.findall(r"[A-Z]+", documented[names[request]][1]))
         assert listed == {names[response] for response in responses}
@@ -193,7 +189,7 @@ async def example() -> str:
         peer = await native.connect(hello=False)
 
         def note(arrow: str, kind: int, frame_id: int, body: bytes) -> None:
-            name = next(name for name, number in KINDS.items() if number == kind)
+            name = next(name for name, number in FRAME_KINDS.items() if number == kind)
             value = json.dumps(msgspec.msgpack.decode(body), ensure_ascii=False) if body else ""
             documented = f"{arrow} {name} {frame_id} {value}"
             written.extend(textwrap.wrap(documented, 96, subsequent_indent="  "))

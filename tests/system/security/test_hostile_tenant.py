@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import gc
 import json
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
@@ -22,6 +21,7 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
 from tests.support.dns_client import DnsClient
+from tests.support.frame_kinds import REQUEST_KINDS
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import payload
 from tests.support.nodes import LocalServer, running_server, secured_config
@@ -66,14 +66,8 @@ def http_operations(server: LocalServer) -> Iterator[str]:
 
 
 async def test_every_operation_has_a_hostile_request(server: LocalServer) -> None:
-    source = Path(wire.__file__).read_text()
-    kinds = {
-        int(kind)
-        for kind in re.findall(r"^(?:AGENT_|ACCESS_)?[A-Z]+: Final = (\d+)$", source, re.MULTILINE)
-    }
-
     assert set(hostile.HTTP) == set(http_operations(server))
-    assert set(hostile.NATIVE) == {kind for kind in kinds if kind < wire.WELCOME}
+    assert set(hostile.NATIVE) == set(REQUEST_KINDS)
     assert set(hostile.COMMANDS) == set(get_args(ClientCommand))
     assert set(hostile.NACOS_GRPC) == set(payloads._TYPES)
     assert set(hostile.XDS) == set(xds.METHODS)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.frame_kinds import REQUEST_KINDS
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -170,17 +171,7 @@ def test_command_needs_its_grant_or_an_admin(kind: type[Any]) -> None:
         assert may(identity(f"{permission} *"), command)
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        number
-        for name, number in vars(wire).items()
-        if name.isupper()
-        and "_" not in name.removeprefix("AGENT_")
-        and isinstance(number, int)
-        and number < wire.WELCOME
-    ],
-)
+@pytest.mark.parametrize("kind", REQUEST_KINDS)
 def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     enough = REQUESTS[kind]
     viewer = Identity("me", Grants(viewer=True), 1)

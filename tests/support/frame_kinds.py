@@ -1,0 +1,13 @@
+"""The frame kinds of the native protocol, for tests that must cover all of them."""
+
+from itertools import takewhile
+
+from waypost._protocol import wire
+
+_NAMES = list(vars(wire))
+FRAME_KINDS: dict[str, int] = {
+    name: getattr(wire, name)
+    for name in takewhile(lambda name: not name.endswith("_MAX"), _NAMES[_NAMES.index("HELLO") :])
+}
+"""The number of each kind. ``wire`` defines them in one block, which the limits follow."""
+REQUEST_KINDS = sorted(kind for kind in FRAME_KINDS.values() if kind < wire.WELCOME)
