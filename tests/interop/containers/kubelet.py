@@ -135,7 +135,10 @@ class Kubelet:
         for mount in sorted(container["volumeMounts"], key=lambda m: m["mountPath"] == "/tmp"):
             source, target = volumes[mount["name"]], mount["mountPath"]
             os.chown(source, user, user)
-            script += [f"mkdir -p {target}", f"mount --bind {source} {target}"]
+            if ROOT.is_relative_to(target):  # The pod runs the code of this checkout.
+                inside = source / ROOT.relative_to(target)
+                script += [f"mkdir -p {inside}", f"mount --bind {ROOT} {inside}"]
+            script += [f"mkdir -p {target}", f"mount --rbind {source} {target}"]
         become = f"setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig KILL"
         script.append(f"exec {become} {shlex.join(command)}")
         with (self._directory / f"{name}.log").open("a") as log:
