@@ -140,7 +140,10 @@ async def test_event_stream_resumes_at_another_node(cluster: Cluster, service: s
             http.stream("GET", "/watch", params=query, headers=resumed) as stream,
         ):
             remote_events = events(stream)
-            name, after, change = await anext(remote_events)
+            # A node that has not applied the deregistration yet starts with a bookmark.
+            while (event := await anext(remote_events))[0] == "bookmark":
+                assert event[1] >= last
+            name, after, change = event
             assert (name, change["kind"]) == ("change", "down")
             assert after > last
 
