@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
+from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
 from waypost._server.api.http_server.hosts import main_address_of_this_machine
@@ -47,7 +48,9 @@ async def test_node_on_one_address_also_serves_loopback(tmp_path: Path) -> None:
     if not host:
         pytest.skip("this machine has no network")
     config = NodeConfig(name="a", data_dir=str(tmp_path))
-    async with running_server(config, host=host, dns_port=0) as server:
+    # With port 0, the kernel could choose a port that another test uses on loopback.
+    ports = dict(zip(("native_port", "http_port", "dns_port"), free_ports(3), strict=True))
+    async with running_server(config, host=host, **ports) as server:
         for address in server.addresses.values():
             socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))).close()
 
