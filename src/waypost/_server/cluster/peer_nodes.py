@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 
 import msgspec
 
@@ -43,9 +43,9 @@ from waypost.errors import ProtocolViolation, Rejected, Unavailable, UnknownSess
 
 log = logging.getLogger("waypost.cluster")
 
-_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
+_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int, bool]).decode
 _decode_relayed = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
-_decode_counts = msgspec.msgpack.Decoder(tuple[int, int]).decode
+_decode_drained = msgspec.msgpack.Decoder(Drained).decode
 
 
 class Cluster:
@@ -166,40 +166,64 @@ class Cluster:
         return b""
 
     async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
-        """Wait until all watchers of a service on the connected nodes have applied ``revision``.
+        """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         A member that is not connected is reported instead of awaited. Otherwise, every drain would
         last until its deadline while one node is down.
         """
-        body = peer_frames.encode((service, revision, deadline_ms))
-        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         connected = list(self.peers.present)
-        unreached = {member.name for member in self._engine.members.values()}
-        unreached -= {self._me.name, *(hello.name for hello in connected)}
-
-        async def at(peer: PeerHello) -> tuple[int, int]:
-            try:
-                return _decode_counts(await self.calls.call(peer.nid, SEEN, body, within_s))
-            except WaypostError as error:
-                log.info("A peer did not confirm the drain of %s: %s", service, error)
-                unreached.add(peer.name)
-                return 0, 0
-
-        counts = await asyncio.gather(*map(at, connected))
-        return Drained(
-            revision,
-            watchers=sum(watchers for watchers, _ in counts),
-            unseen=sum(unseen for _, unseen in counts),
-            unreached=tuple(sorted(unreached)),
+        absent = {member.name for member in self._engine.members.values()}
+        absent -= {self._me.name, *(hello.name for hello in connected)}
+        relay = self._relaying_member()
+        results = await asyncio.gather(
+            *(
+                self._seen_at(peer, service, revision, deadline_ms, is_relay=peer.nid == relay)
+                for peer in connected
+            )
         )
+        return _total(Drained(revision, 0, 0, tuple(absent)), results)
 
-    async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        service, revision, deadline_ms = _decode_drain(body)
+    async def _seen_at(
+        self, peer: PeerHello, service: str, revision: int, deadline_ms: int, *, is_relay: bool
+    ) -> Drained:
+        body = peer_frames.encode((service, revision, deadline_ms, is_relay))
+        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S * (1 + is_relay)
+        try:
+            return _decode_drained(await self.calls.call(peer.nid, SEEN, body, within_s))
+        except WaypostError as error:
+            log.info("A peer did not confirm the drain of %s: %s", service, error)
+            return Drained(revision, 0, 0, (peer.name,))
+
+    async def _seen(self, src: int, body: bytes) -> bytes:
+        service, revision, deadline_ms, is_relay = _decode_drain(body)
         # Catch up with the log first. This node cannot send a revision to its watchers until the
         # node has applied that revision.
         await self._node.barrier()
-        seen = await self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000)
-        return peer_frames.encode(seen)
+        relayed = asyncio.gather(
+            *(
+                self._seen_at(peer, service, revision, deadline_ms, is_relay=False)
+                for peer in (self._other_learners(src) if is_relay else ())
+            )
+        )
+        (watchers, unseen), results = await asyncio.gather(
+            self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000), relayed
+        )
+        return peer_frames.encode(_total(Drained(revision, watchers, unseen, ()), results))
+
+    def _relaying_member(self) -> int | None:
+        """Return the member that reaches the other learners for this node, if it is a learner.
+
+        Learners are not connected to each other.
+        """
+        members = self._engine.members
+        if self._me.nid in members:
+            return None
+        return next((hello.nid for hello in self.peers.present if hello.nid in members), None)
+
+    def _other_learners(self, learner: int) -> list[PeerHello]:
+        """Return the connected nodes that a learner does not reach itself."""
+        reached = {learner, *self._engine.member_status.peers}
+        return [hello for hello in self.peers.present if hello.nid not in reached]
 
     def members(self) -> list[MemberView]:
         return self.membership.state().members
@@ -215,12 +239,9 @@ class Cluster:
 
     def broadcast(self, method: str, body: bytes) -> None:
         """Call a method on all other nodes, without waiting for the responses."""
-        # Learners are not connected to each other, so one member relays a learner's broadcasts.
-        members = self._engine.members
-        needs_relay = self._me.nid not in members
+        relay = self._relaying_member()
         for hello in self.peers.present:
-            if needs_relay and hello.nid in members:
-                needs_relay = False
+            if hello.nid == relay:
                 self.calls.send_oneway(hello.nid, RELAY, peer_frames.encode((method, body)))
             else:
                 self.calls.send_oneway(hello.nid, method, body)
@@ -231,10 +252,8 @@ class Cluster:
         # sender, whereas others trust a member more than a learner, for example with a new secret.
         if method not in self._channels:
             raise Rejected(f"The peer call {method!r} cannot be relayed. Send it directly.")
-        reached = {src, *self._engine.member_status.peers}  # The learner reaches these itself.
-        for hello in self.peers.present:
-            if hello.nid not in reached:
-                self.calls.send_oneway(hello.nid, method, body)
+        for hello in self._other_learners(src):
+            self.calls.send_oneway(hello.nid, method, body)
         return await self.calls.deliver(src, method, body)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
@@ -398,3 +417,14 @@ class _Channel:
 
     def broadcast(self, body: bytes) -> None:
         self._cluster.broadcast(self._method, body)
+
+
+def _total(own: Drained, others: Sequence[Drained]) -> Drained:
+    """Add up the results of a drain on several nodes."""
+    results = [own, *others]
+    return Drained(
+        own.revision,
+        watchers=sum(each.watchers for each in results),
+        unseen=sum(each.unseen for each in results),
+        unreached=tuple(sorted({name for each in results for name in each.unreached})),
+    )
