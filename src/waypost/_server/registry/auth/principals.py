@@ -168,7 +168,7 @@ class Principal:
             request_id: The number that is passed to ``owner``.
             client: The client id that, together with ``request_id``, deduplicates the write.
             protocol: The protocol for the history, if it differs from the principal's protocol.
-            is_decoded: Whether all values in ``commands`` came from a MessagePack decoder.
+            is_decoded: Whether ``commands`` already have the types that ``decode_part`` returns.
             is_second: Whether this is the retry of a write whose identity has changed.
         """
         acts_for, usage = self._acts_for, self.usage
