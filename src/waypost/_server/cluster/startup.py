@@ -206,6 +206,7 @@ async def _open_over_etcd(
         assert external_logs.present is not None
         await external_logs.present.enter(engine)
         is_new = not (node.revision or await external_logs.present.node_leases.read_alive())
+        require_secret(node)  # Another node may have secured the registry in the meantime.
     except BaseException:
         await engine.stop()
         raise

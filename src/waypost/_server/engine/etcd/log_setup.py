@@ -90,7 +90,7 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
         CorruptData: The existing registry has another format, was restored or is incomplete.
     """
     key, prefix = current_key(root), f"{root.rstrip('/')}/".encode()
-    # Read the keys first, so that those of a concurrently created registry are not remains.
+    # Read the keys first. Otherwise, a registry that is being created could look like leftovers.
     stored = await client.range(rpc.range_request(prefix, prefix[:-1] + b"0", keys_only=True))
     named = (await client.range(rpc.range_request(key))).one
     if not named.create_revision:
