@@ -106,14 +106,15 @@ def _steps(
     steps: list[Step] = []
     rows, seconds = set(options.rows), options.seconds
     if rows.intersection(HTTPS_ROWS):
-        # The etcd engine is compared with the other clusters of three.
+        # The etcd engine is also compared with etcd itself, which runs with three members.
         for nodes in sorted({1 if setup == "1" else 3 for setup in options.nodes}):
             steps += [partial(_waypost, build, nodes, rows, seconds) for build in (other, here)]
             steps += [partial(_etcd, *each, nodes, rows, seconds) for each in etcds.items()]
             if nodes == 1 and consul.PROGRAM and rows & {"consul", "resolve"}:
                 steps.append(partial(_consul, consul.PROGRAM, rows, seconds))
         if ON_ETCD in options.nodes:
-            steps.append(partial(_on_etcd, here, [*etcds.values()][-1], rows, seconds))
+            program = [*etcds.values()][-1]
+            steps += [partial(_on_etcd, build, program, rows, seconds) for build in (other, here)]
     if "native" in rows:
         steps.append(partial(_native, other, seconds))
         steps.append(partial(_native, here, seconds))

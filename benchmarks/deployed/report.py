@@ -96,7 +96,7 @@ def rows(run: Run) -> Iterator[Row]:
                 continue
             setup = "3" if key.setup == ON_ETCD else key.setup
             keys = {each.side: each for each in run.rounds[0] if each[:2] == (key.row, setup)}
-            keys[OURS] = key
+            keys |= {each.side: each for each in run.rounds[0] if each[:2] == key[:2]}
             values = {s: statistics.median(r[k] for r in run.rounds) for s, k in keys.items()}
             ratios = {
                 side: statistics.median(figures[key] / figures[other] for figures in run.rounds)
