@@ -40,7 +40,8 @@ def main(arguments: Sequence[str] = ()) -> int:
         against.checked_out(options.against) as other,
     ):
         if ON_ETCD in options.nodes:
-            here.run("-m", "pip", "install", "--quiet", "grpcio")
+            for build in (here, other):
+                build.run("-m", "pip", "install", "--quiet", "grpcio")
         if "startup" in options.rows:
             startup.install_libraries(here)
             startup.install_libraries(other)
