@@ -89,10 +89,18 @@ class Release:
         self.wait(lambda: len(self.kubelet.pods()) == replicas)
 
     def restart(self) -> None:
-        """Delete all pods at once, and wait until their successors are ready."""
-        old = {pod["metadata"]["uid"] for pod in self.kubelet.pods().values()}
+        """Delete all pods together, and wait until they are gone.
+
+        Their number is no guide to the number of successors. It can include the pod of a hook, and
+        can lack a pod that the StatefulSet is replacing.
+        """
+
+        def uids() -> set[str]:
+            return {pod["metadata"]["uid"] for pod in self.kubelet.pods().values()}
+
+        old = uids()
         self.api.request("DELETE", f"{API}/pods")
-        self.wait(lambda: len(self.ready() - old) == len(old))
+        self.wait(lambda: old.isdisjoint(uids()))
 
     def ready(self) -> set[str]:
         return {
