@@ -83,6 +83,7 @@ _HOMES = {
     "Rejected": "waypost.errors",
     "Superseded": "waypost.errors",
     "TimedOut": "waypost.errors",
+    "TokenExpired": "waypost.errors",
     "TooOld": "waypost.errors",
     "TooStale": "waypost.errors",
     "Unauthenticated": "waypost.errors",

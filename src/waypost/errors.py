@@ -19,6 +19,7 @@
     ├── Unavailable            The registry cannot respond now. A retry may succeed.
     │   ├── CutOff             The node has lost quorum. Try another node.
     │   ├── Unauthenticated    The token is missing or invalid.
+    │   │   └── TokenExpired   The token or JWT was valid, but has expired.
     │   ├── Overloaded         The registry is shedding load.
     │   ├── ReadOnly           The disk is full or failing, so writes are rejected.
     │   ├── TooStale           The available data is older than requested.
@@ -48,6 +49,7 @@ __all__ = [
     "StorageFailed",
     "Superseded",
     "TimedOut",
+    "TokenExpired",
     "TooOld",
     "TooStale",
     "Unauthenticated",
@@ -233,6 +235,16 @@ class Unauthenticated(Unavailable):
     code = "unauthenticated"
 
 
+class TokenExpired(Unauthenticated):
+    """The token or JWT has expired. It was not revoked.
+
+    Log in again with a current JWT, or ask an admin to run ``waypost rotate``. The Python client
+    keeps its cached data, and logs in again as soon as its file has a valid token or JWT.
+    """
+
+    code = "token-expired"
+
+
 class Overloaded(Unavailable):
     """The registry is shedding load.
 
@@ -321,6 +333,7 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
         Denied,
         Unavailable,
         Unauthenticated,
+        TokenExpired,
         Overloaded,
         ReadOnly,
         TooStale,

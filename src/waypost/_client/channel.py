@@ -187,7 +187,7 @@ class Channel:
                 "NAME=HOST:PORT to $WAYPOST, or use the address of a registry."
             )
         if isinstance(self.refusal, Unauthenticated):
-            return Unauthenticated(self.refusal.message)
+            return type(self.refusal)(self.refusal.message)
         return unreachable(self._failover.whys)
 
     async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:

@@ -22,7 +22,7 @@ import os
 import secrets
 import weakref
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, cast
 
@@ -44,6 +44,7 @@ from waypost.errors import (
     Invalid,
     Overloaded,
     ProtocolViolation,
+    TokenExpired,
     TooStale,
     Unauthenticated,
     Unavailable,
@@ -529,11 +530,22 @@ async def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -
 async def _log_in(connection: Connection, origin: ClientOrigin, jwt_file: Path) -> bytes:
     """Perform the handshake with the token of an earlier login, or else with a new token."""
     # A login may need a quorum and the issuer, but an earlier token needs neither.
+    has_expired = False
     if origin.login.token:
-        with suppress(Unauthenticated):
+        try:
             return await _say_hello(connection, origin, origin.login.token)
-        origin.login.token = ""
-    await origin.login.log_in(connection, jwt_file)
+        except TokenExpired:
+            has_expired = True  # Keep the token, so that the next attempt notices a revocation.
+        except Unauthenticated:
+            origin.login.token = ""
+    try:
+        await origin.login.log_in(connection, jwt_file)
+    except Unavailable as error:
+        if has_expired and not isinstance(error, TokenExpired):
+            raise TokenExpired(
+                with_cause("The token has expired, and the login failed", error)
+            ) from None
+        raise
     return await _say_hello(connection, origin, origin.login.token)
 
 

@@ -456,7 +456,7 @@ class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fa
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """Delete expired credentials. The command returns the number of deleted credentials."""
+    """Mark the due tokens as expired, and forget old ones. The command returns the marked count."""
 
 
 class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):

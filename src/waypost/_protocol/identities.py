@@ -89,6 +89,8 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sha256: bytes
     until_ms: int = 0
     """The cluster time at which the token expires, or 0 if it never expires."""
+    is_logged_out: bool = False
+    """Whether the holder has ended the token, which then does not count as expired."""
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -99,6 +101,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     generation: int
     """A version number that changes whenever the grants or credentials change."""
     credentials: tuple[Credential, ...] = ()
+    expired: tuple[Credential, ...] = ()
+    """The tokens that have recently expired, oldest first. They authenticate nobody."""
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -4,6 +4,9 @@ Permissions are checked by the API before a write enters the log. Each write the
 identity and that identity's generation, and is refused at apply time if the identity has changed or
 was revoked. A write that follows a revocation in the log never takes effect.
 
+An expired token authenticates nobody, but is retained for a while, so that nodes can distinguish
+an expiry from a revocation. A revocation also deletes the expired tokens.
+
 A trust rule may hold only as many identities and tokens as remain free, so one rule always leaves
 room for the others (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
 switches", 1998).
@@ -11,7 +14,7 @@ switches", 1998).
 Invariants:
 
 - No two identities share a credential.
-- ``by_token_hash`` contains exactly the existing credentials.
+- ``by_token_hash`` contains exactly the valid credentials, and ``by_expired_hash`` the others.
 - An enforced registry without a cluster secret always has an admin with a non-expiring token.
 """
 
@@ -51,7 +54,7 @@ from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
+from waypost._server.catalog.tables.identities import IdentityTable, forget_ms, is_lasting_admin
 from waypost.errors import Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000
@@ -63,6 +66,11 @@ Each Nomad task and service has its own token, so the limit covers a job with ma
 """
 _TOKENS_MAX: Final = 50_000
 """The number of tokens that the trust rules share. It is limited, because an expiry scans all."""
+EXPIRED_MAX: Final = 8
+"""The number of expired tokens that an identity retains while it has a valid one.
+
+With the default lifetime, they cover the last 40 minutes.
+"""
 _LOGOUT_MS: Final = 1_000
 """The delay of a logout. An immediate one would cancel its own request before the response."""
 
@@ -76,7 +84,7 @@ def act_for(_: Catalog, command: ActFor) -> Outcome:
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     before = table.by_name.get(name)
-    credentials = () if before is None else before.credentials
+    credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
     is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
     if before is not None and before.grants == command.grants and is_known:
         return 0
@@ -95,11 +103,11 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
         return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
     if not is_known:
-        if refused := _duplicate_token(catalog, command.sha256):
+        if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
             return refused
         until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
-        credentials = (Credential(command.sha256, until_ms),)
-    identity = Identity(name, command.grants, catalog.next_serial(), credentials)
+        credentials, expired = (Credential(command.sha256, until_ms),), ()
+    identity = Identity(name, command.grants, catalog.next_serial(), credentials, expired)
     if refused := _no_admin_left(table, name, identity):
         return refused
     table.put(identity)
@@ -114,18 +122,26 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
         return _unknown(command.name)
     if before.credentials and before.credentials[-1].sha256 == command.sha256:
         return 0
-    if refused := _duplicate_token(catalog, command.sha256):
+    if refused := _duplicate_token(catalog, command.sha256, expired_of=command.name):
         return refused
     end_ms = catalog.now_ms + command.others_live_ms
-    older = [
-        replace(each, until_ms=min(each.until_ms or end_ms, end_ms))
-        for each in before.credentials
-        if command.others_live_ms
-    ]
+    older, expired = (
+        tuple(
+            _ending_by(each, end_ms)
+            for each in tokens
+            if command.others_live_ms and each.sha256 != command.sha256
+        )
+        for tokens in (before.credentials, before.expired)
+    )
     credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256))
-    table.put(replace(before, generation=catalog.next_serial(), credentials=credentials))
+    table.put(Identity(before.name, before.grants, catalog.next_serial(), credentials, expired))
     _changed(catalog)
     return 0
+
+
+def _ending_by(credential: Credential, end_ms: int) -> Credential:
+    """Return a credential that expires at ``end_ms`` at the latest."""
+    return replace(credential, until_ms=min(credential.until_ms or end_ms, end_ms))
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
@@ -154,16 +170,28 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
-    table, count = catalog.identities, 0
+    table, now_ms, count, is_changed = catalog.identities, catalog.now_ms, 0, False
+    is_crowded = len(table.by_expired_hash) > _TOKENS_MAX
     for identity in list(table.by_name.values()):
-        left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= catalog.now_ms)
-        if len(left) < len(identity.credentials):
-            count += len(identity.credentials) - len(left)
-            table.put(replace(identity, generation=catalog.next_serial(), credentials=left))
-    if count:
+        left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
+        due = [p for p in identity.credentials if 0 < p.until_ms <= now_ms]
+        limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
+        expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
+        if due or len(expired) < len(identity.expired):
+            count, is_changed = count + len(due), True
+            generation = catalog.next_serial() if due else identity.generation
+            table.put(Identity(identity.name, identity.grants, generation, left, expired))
+    if _drop_idle_workloads(catalog) or is_changed:
         _changed(catalog)  # This scans all tokens, and those of a rule expire together.
-    _drop_idle_workloads(catalog)
     return count
+
+
+def _retained(
+    name: str, expired: list[Credential], limit: int, now_ms: int
+) -> tuple[Credential, ...]:
+    """Return the ``limit`` latest expired tokens that must still be recognized."""
+    recent = [each for each in expired if not each.is_logged_out and now_ms < forget_ms(name, each)]
+    return tuple(recent[-limit:])
 
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
@@ -193,7 +221,7 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
         )
     for identity in list(table.by_name.values()):
         if rule_name_of(identity.name) == command.name:
-            table.put(replace(identity, generation=catalog.next_serial(), credentials=()))
+            table.put(Identity(identity.name, identity.grants, catalog.next_serial()))
     _drop_idle_workloads(catalog)
     _changed(catalog)
     return 0
@@ -205,16 +233,18 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if table.by_token_hash.get(command.sha256) == name:
         return 0
+    if table.by_expired_hash.get(command.sha256) == name:
+        return Refused(Unavailable.code, "The login took longer than its token lasts. Try again.")
     if refused := _duplicate_token(catalog, command.sha256):
         return refused
     if why := login_shortage(table, name):
         return Refused(Rejected.code, why)
     before = table.by_name.get(name)
-    older = () if before is None else before.credentials
+    older, expired = ((), ()) if before is None else (before.credentials, before.expired)
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
     credentials = (*older, Credential(command.sha256, command.until_ms))
-    table.put(Identity(name, command.grants, generation, credentials))
+    table.put(Identity(name, command.grants, generation, credentials, expired))
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
     author = ActFor(name, generation, catalog.services.author.protocol, command.address)
@@ -239,7 +269,7 @@ def login_shortage(table: IdentityTable, name: str) -> str:
 def identity_shortage(table: IdentityTable, rule: str) -> str:
     """Return the reason why a trust rule cannot have another identity, or "" if it can."""
     count = table.identities_by_rule[rule]
-    if count < IDENTITIES_MAX - _RESERVED_IDENTITIES - len(table.by_name):
+    if count < _free_count(table):
         return ""
     return (
         f"The trust rule {rule!r} has {count} identities, which is its share of the registry's "
@@ -262,7 +292,7 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     table, end_ms = catalog.identities, catalog.now_ms + _LOGOUT_MS
     if (identity := table.by_name.get(command.name)) is not None:
         credentials = tuple(
-            replace(each, until_ms=min(each.until_ms, end_ms))
+            replace(_ending_by(each, end_ms), is_logged_out=True)
             if each.sha256 == command.sha256
             else each
             for each in identity.credentials
@@ -272,12 +302,26 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     return 0
 
 
-def _drop_idle_workloads(catalog: Catalog) -> None:
-    """Delete the identities of workloads that have no token left and own nothing."""
+def _drop_idle_workloads(catalog: Catalog) -> bool:
+    """Delete the workloads that have no token left and own nothing. Return True if there were any.
+
+    An expired token keeps its identity only while the rule uses less than half of its share, so
+    that finished jobs cannot lock out new ones.
+    """
     table = catalog.identities
+    before = len(table.by_name)
     for name, identity in list(table.by_name.items()):
-        if not identity.credentials and rule_name_of(name) and not catalog.owners.owns_any(name):
+        if identity.credentials or not (rule := rule_name_of(name)):
+            continue
+        is_retained = identity.expired and 2 * table.identities_by_rule[rule] < _free_count(table)
+        if not (is_retained or catalog.owners.owns_any(name)):
             table.drop(name)
+    return len(table.by_name) < before
+
+
+def _free_count(table: IdentityTable) -> int:
+    """Return the number of identities that logins may still create."""
+    return IDENTITIES_MAX - _RESERVED_IDENTITIES - len(table.by_name)
 
 
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:
@@ -312,9 +356,11 @@ def _changed(catalog: Catalog) -> None:
     catalog.applied.has_new_access = True
 
 
-def _duplicate_token(catalog: Catalog, sha256: bytes) -> Refused | None:
-    owner = catalog.identities.by_token_hash.get(sha256)
-    if owner is None:
+def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -> Refused | None:
+    """Return a refusal if a token exists, unless it is an expired token of ``expired_of``."""
+    table = catalog.identities
+    owner = table.by_token_hash.get(sha256) or table.by_expired_hash.get(sha256)
+    if owner is None or table.by_expired_hash.get(sha256) == expired_of:
         return None
     return Refused(
         Rejected.code,

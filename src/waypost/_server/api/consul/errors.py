@@ -22,6 +22,7 @@ from waypost.errors import (
     Invalid,
     Overloaded,
     Rejected,
+    TokenExpired,
     Unauthenticated,
     Unavailable,
     UnknownInstance,
@@ -89,6 +90,8 @@ def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
     match error:
         case BodyTooLarge():  # OpenTofu looks for "too large", and Vault for "is too large".
             return "Request body is too large"
+        case TokenExpired():  # Consul uses these words too, and clients then log in again.
+            return "ACL not found"
         case Unauthenticated() if error.message == UNKNOWN_TOKEN:
             return "ACL not found"
         case Unauthenticated() | Denied():

@@ -21,6 +21,7 @@ from waypost.errors import (
     Overloaded,
     Rejected,
     TimedOut,
+    TokenExpired,
     Unauthenticated,
     Unavailable,
     UnknownCheck,
@@ -32,6 +33,8 @@ from waypost.errors import (
     WaypostError,
 )
 
+ERROR_HEADER: Final = "x-waypost-error"
+"""The header that marks an expired token. Most APIs have no field for Waypost's error code."""
 _INTERNAL: Final = "An internal error occurred. See the server log for details."
 
 
@@ -166,6 +169,8 @@ def headers_of(error: Exception) -> Headers:
     if isinstance(error, Unauthenticated):
         # Do not offer Basic authentication, because browsers would prompt for and cache the token.
         headers["www-authenticate"] = "Bearer"
+    if isinstance(error, TokenExpired):
+        headers[ERROR_HEADER] = error.code
     if isinstance(error, Overloaded):
         headers["retry-after"] = str(math.ceil(error.retry_after))
     if isinstance(error, BodyTooSlow | BodyTooLarge):

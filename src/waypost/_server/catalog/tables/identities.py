@@ -25,7 +25,7 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.identities import OPERATOR, Identity
+from waypost._protocol.identities import OPERATOR, Credential, Identity
 from waypost._protocol.trust_rules import TrustRule, rule_name_of
 from waypost.errors import Denied
 from waypost.model import Revision
@@ -55,6 +55,13 @@ At the limit, the oldest logout also ends every session of the identity that beg
 """
 _CLOCK_SKEW_MS: Final = 3_600_000
 """How long a logout is remembered after its session has expired, in case a node's clock is late."""
+_RETAINED_MS: Final = 30 * 86_400_000
+"""How long an expired token from ``waypost allow`` is recognized. It covers a monthly job."""
+_WORKLOAD_RETAINED_MS: Final = 3_600_000
+"""How long a workload's expired token is recognized.
+
+The token also keeps its identity, which must outlast the eviction pause and the last resort.
+"""
 
 ConsoleSession = tuple[int, int]
 """The Unix time in milliseconds at which a console session expires, and its random nonce."""
@@ -64,6 +71,7 @@ class IdentityTable:
     """All identities, indexed by name and by token hash."""
 
     __slots__ = (
+        "by_expired_hash",
         "by_name",
         "by_token_hash",
         "has_admin",
@@ -71,6 +79,7 @@ class IdentityTable:
         "is_enforced",
         "logouts",
         "next_end_ms",
+        "next_forget_ms",
         "revision",
         "rules",
         "tokens_by_rule",
@@ -79,6 +88,7 @@ class IdentityTable:
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}
+        self.by_expired_hash: dict[bytes, str] = {}
         self.rules: dict[str, TrustRule] = {}
         self.identities_by_rule: Counter[str] = Counter()
         self.tokens_by_rule: Counter[str] = Counter()
@@ -89,6 +99,8 @@ class IdentityTable:
         """Whether at least one admin has a token that never expires."""
         self.next_end_ms = 0
         """The cluster time at which the next credential expires, or 0 if none will expire."""
+        self.next_forget_ms = 0
+        """The cluster time at which the next expired token is forgotten, or 0 if there is none."""
         self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
         """The console sessions that each identity has ended, oldest first."""
 
@@ -98,12 +110,16 @@ class IdentityTable:
         self.by_name[identity.name] = identity
         for credential in identity.credentials:
             self.by_token_hash[credential.sha256] = identity.name
+        for credential in identity.expired:
+            self.by_expired_hash[credential.sha256] = identity.name
         self._count(identity, 1)
 
     def drop(self, name: str) -> None:
         if (before := self.by_name.pop(name, None)) is not None:
             for credential in before.credentials:
                 del self.by_token_hash[credential.sha256]
+            for credential in before.expired:
+                del self.by_expired_hash[credential.sha256]
             self._count(before, -1)
 
     def _count(self, identity: Identity, sign: int) -> None:
@@ -114,12 +130,16 @@ class IdentityTable:
                 del self.identities_by_rule[rule], self.tokens_by_rule[rule]
 
     def recount(self) -> None:
-        """Recompute ``has_admin`` and ``next_end_ms``."""
+        """Recompute ``has_admin``, ``next_end_ms`` and ``next_forget_ms``."""
         self.has_admin = any(map(is_lasting_admin, self.by_name.values()))
         ends = (
             credential.until_ms for each in self.by_name.values() for credential in each.credentials
         )
         self.next_end_ms = min(filter(None, ends), default=0)
+        self.next_forget_ms = min(
+            (forget_ms(each.name, old) for each in self.by_name.values() for old in each.expired),
+            default=0,
+        )
 
     def log_out(self, name: str, session: ConsoleSession, wall_ms: int) -> None:
         """Record a logout, and forget the identities whose ended sessions have all expired."""
@@ -159,6 +179,11 @@ class IdentityTable:
         if is_allowed:
             return None
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
+
+
+def forget_ms(name: str, credential: Credential) -> int:
+    """Return the cluster time at which an identity's expired token becomes unknown."""
+    return credential.until_ms + (_WORKLOAD_RETAINED_MS if rule_name_of(name) else _RETAINED_MS)
 
 
 def is_lasting_admin(identity: Identity) -> bool:

@@ -17,7 +17,7 @@ import httpx2
 import jwt
 
 from waypost._protocol.trust_rules import TrustRule, is_safe_url
-from waypost.errors import Unauthenticated, Unavailable
+from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 ALGORITHMS: Final = (*_RSA, "ES256", "ES384", "ES512", "EdDSA")
@@ -93,7 +93,8 @@ class Issuer:
         """Check the signature, algorithm, issuer, audience and validity period of a JWT.
 
         Raises:
-            Unauthenticated: A check failed.
+            TokenExpired: The signature is valid, but the JWT has expired.
+            Unauthenticated: Another check failed.
             Unavailable: This node has no recent keys of the issuer.
         """
         tried = self._keys if self.has_keys else None
@@ -132,6 +133,11 @@ class Issuer:
                         options={"require": ["exp", "iss", "aud", "sub"]},
                     )
                     return True
+        except jwt.ExpiredSignatureError:
+            raise TokenExpired(
+                "The JWT has expired. Check that its issuer is running and replaces the JWT, and "
+                "that the clocks are correct."
+            ) from None
         except (jwt.PyJWTError, TypeError, ValueError, OverflowError) as error:
             raise Unauthenticated(
                 f"The JWT is invalid ({str(error)[:100]}). Use a current JWT that has an expiry "

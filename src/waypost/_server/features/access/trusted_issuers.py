@@ -13,7 +13,7 @@ from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, match_subject
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
-from waypost.errors import Overloaded, Unauthenticated, Unavailable
+from waypost.errors import Overloaded, TokenExpired, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.features.access.issuers import Issuer
@@ -83,7 +83,8 @@ class TrustedIssuers:
             try:
                 await self._issuer_of(rule).verify(text, rule.audience)
             except (Unauthenticated, Unavailable) as error:
-                refusal = error  # Two clusters can use the same issuer name with different keys.
+                # Two clusters can use the same issuer name with different keys.
+                refusal = refusal if isinstance(refusal, TokenExpired) else error
             else:
                 failures[sender] -= 1
                 return rule, subject, name

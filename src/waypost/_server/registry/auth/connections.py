@@ -24,7 +24,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
-from waypost._server.registry.auth.principals import Principal, principal_of
+from waypost._server.registry.auth.principals import Principal, principal_of, token_expired
 from waypost._server.registry.auth.token_expiry import has_passed, tokens_left_ms
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
 from waypost._server.registry.node import Node
@@ -101,7 +101,7 @@ class ClientInfo:
             The principal, or None if the client is anonymous and authentication is not enforced.
 
         Raises:
-            Unauthenticated: The token is unknown, or a required token is missing.
+            Unauthenticated: The token is unknown or has expired, or a required token is missing.
             Denied: The client must use TLS.
             Overloaded: The identity or network has too many connections.
         """
@@ -150,7 +150,7 @@ class ClientInfo:
         """
         node = self._all.node
         if has_passed(node, principal.until_ms) and not node.is_cut_off:
-            raise Unauthenticated("The token has expired. Log in again with a current JWT.")
+            raise token_expired(principal.identity.name)
 
     def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if the connection uses plaintext where TLS is required."""

@@ -33,6 +33,7 @@ from waypost._protocol.identities import (
     covers,
     sha256_of,
 )
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.permissions import (
     NEEDS_TOKEN,
     denied,
@@ -47,7 +48,7 @@ from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Owner
-from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
+from waypost.errors import Denied, Overloaded, TokenExpired, Unauthenticated, WaypostError
 from waypost.model import ServiceName
 
 SOCKET: Final = "socket"
@@ -63,6 +64,16 @@ UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. Ask an "
     "admin to create a new token with 'waypost rotate' or 'waypost allow'."
 )
+
+
+def token_expired(name: str) -> TokenExpired:
+    """Build the error for an expired token of the identity ``name``."""
+    fix = (
+        "Log in again with a current JWT."
+        if rule_name_of(name)
+        else f"Ask an admin to create a new one with 'waypost rotate {name}'."
+    )
+    return TokenExpired(f"The token of {name!r} has expired. {fix}")
 
 
 class Principal:
@@ -128,6 +139,8 @@ class Principal:
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
+            if owner := table.by_expired_hash.get(self.sha256):
+                raise token_expired(owner)
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
         self.identity, self.is_limited = identity, self._writes.catalog.mode != "open"
         self._acts_for = None
@@ -296,7 +309,7 @@ def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal
         The principal, or None if the request is anonymous and authentication is not enforced.
 
     Raises:
-        Unauthenticated: The token is unknown, or a required token is missing.
+        Unauthenticated: The token is unknown or has expired, or a required token is missing.
     """
     identities = node.catalog.identities
     if not token:

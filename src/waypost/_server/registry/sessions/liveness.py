@@ -167,7 +167,11 @@ class Liveness:
             return
         now_ms = clock.stamp(catalog, now_ns)
         is_due = 0 < catalog.identities.next_end_ms <= now_ms
-        if is_due or clock.take_record_due(catalog, now_ns):
+        if (
+            is_due
+            or 0 < catalog.identities.next_forget_ms <= now_ms
+            or clock.take_record_due(catalog, now_ns)
+        ):
             self._ended_ns = now_ns
             if not is_due or now_ns >= self._renewals_until_ns or self._has_other_expiry(now_ms):
                 self._propose(ExpireCredentials())

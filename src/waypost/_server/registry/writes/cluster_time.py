@@ -96,10 +96,9 @@ class ClusterClock:
         is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
         if is_repeated or not is_needed:
             return False
-        invites = catalog.trust.invites.values()
-        if catalog.identities.next_end_ms or any(
-            each.until_ms > catalog.now_ms for each in invites
-        ):
+        table, invites = catalog.identities, catalog.trust.invites.values()
+        has_tokens = table.next_end_ms or table.next_forget_ms
+        if has_tokens or any(each.until_ms > catalog.now_ms for each in invites):
             self._recorded_ms, self._recorded_wall_ms = now_ms, wall_ms
             return True
         return False

@@ -47,7 +47,7 @@ from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness
-from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable
+from waypost.errors import Denied, Invalid, Overloaded, TokenExpired, Unauthenticated, Unavailable
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 RULE = TrustRule(
@@ -139,6 +139,34 @@ async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path:
             await read_status(with_jwt(node, tmp_path / "jwt", text))
     assert not node.node.catalog.identities.by_name
     await read_status(with_jwt(node, tmp_path / "jwt", signed()))
+
+
+async def test_only_a_genuine_jwt_is_reported_as_expired(
+    node: Server, rule: TrustRule, tmp_path: Path
+) -> None:
+    await administer(node, "trust", rule=rule)
+    await administer(node, "trust", rule=replace(RULE, name="without-keys"))
+    with pytest.raises(TokenExpired):
+        await read_status(with_jwt(node, tmp_path / "jwt", signed(exp=1)))
+    with pytest.raises(Unavailable) as forged:
+        await read_status(with_jwt(node, tmp_path / "jwt", signed(OTHER_KEY, exp=1)))
+    assert not isinstance(forged.value, TokenExpired)
+
+
+async def test_expired_token_is_reported_as_expired_until_it_is_revoked(
+    node: Server, rule: TrustRule
+) -> None:
+    await administer(node, "trust", rule=rule)
+    workload = connection_string_for(node, (await log_in(node, signed())).token)
+    writes, now_ns = node.node.writes, node.node.clock()
+    writes.cluster_clock.follow(writes.cluster_ms(now_ns) + rule.lifetime_ms, now_ns)
+    await wait_until(lambda: not node.node.catalog.identities.by_token_hash, "the token expires")
+
+    with pytest.raises(TokenExpired):
+        await read_status(workload)
+    await administer(node, "revoke", "orders@prod")
+    with pytest.raises(Unauthenticated, match="revoked"):
+        await read_status(workload)
 
 
 async def test_replicas_share_a_token_that_ends_with_its_rule(
@@ -529,5 +557,5 @@ async def test_workload_outlives_its_token_without_a_quorum(
             monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 0)
             for each in cluster.up.values():
                 each.node.liveness._renewals_until_ns = 0
-            assert (await hang_up).code == Unauthenticated.code
+            assert (await hang_up).code == TokenExpired.code
             await registry.register("orders", host="127.0.0.1", port=80, wait=True)
