@@ -20,7 +20,14 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import Attempt, Failover, describe_failures, unreachable
+from waypost._client.failover import (
+    SEARCH_BACKOFF,
+    Attempt,
+    Failover,
+    describe_failures,
+    search_wait_ms,
+    unreachable,
+)
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.options import ConnectOptions
@@ -53,11 +60,6 @@ MOVE_WITHIN_S: Final = 0.1
 
 The delay keeps the clients of a stopping node from all reconnecting at the same moment.
 """
-STILL_HERE_S: Final = 1.0
-"""The average delay between attempts to fail over from a node that is shutting down.
-
-The delay limits connection churn while no other node is available.
-"""
 SPREAD_S: Final = 2.0
 """The average delay before a new client reconnects to a randomly chosen cluster member.
 
@@ -89,9 +91,9 @@ class Channel:
         self._is_static = options.static is not None
         self._random = random
         self._spreading: asyncio.TimerHandle | None = None
-        self._trying_again: asyncio.TimerHandle | None = None
-        self._is_stranded = False
-        """Whether an attempt to leave the current connection has failed."""
+        self._failed_searches = 0
+        """The number of consecutive attempts to leave the current connection that have failed."""
+        self._searched_at = 0.0
         self._retiring: set[Connection] = set()
         """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
@@ -195,14 +197,15 @@ class Channel:
 
         If the current node has recommended another node, that node is tried first. If ``able`` is
         True, nodes that have no leader are skipped, because they cannot serve requests that need a
-        quorum.
+        quorum. A repeated search ends at the first such node, and the next one starts at another
+        node. The cluster probably has no quorum, and more handshakes would delay its election.
         """
         whys: dict[Address, str] = {}
-        others = self._failover.others
-        others.sort(key=lambda address: str(address) != than.redirect_address)
+        others = [address for address in self._failover.others if address != than.address]
+        start = self._failed_searches % (len(others) or 1)
+        others = others[start:] + others[:start]
+        others.sort(key=lambda address: bool(start) or str(address) != than.redirect_address)
         for address in others:
-            if address == than.address:
-                continue
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
@@ -213,6 +216,8 @@ class Channel:
             elif able and other.welcome.members and not other.welcome.leader:
                 other.abort("the node has no leader")
                 whys[address] = "it has no leader"
+                if self._failed_searches:
+                    break
             else:
                 return other
         failures = describe_failures("Could not use the node", whys)
@@ -293,15 +298,9 @@ class Channel:
             await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
             if connection.closed.done():
                 break
-            self._leave = self._loop.create_future()
             successor = await self._successor(connection)
             if successor is None:
-                if self.has_choice and connection.is_going_away:
-                    wait_s = STILL_HERE_S * (0.5 + self._random())
-                    # A node without a quorum repeats its request, so keep only one timer.
-                    if self._trying_again is not None:
-                        self._trying_again.cancel()
-                    self._trying_again = self._loop.call_later(wait_s, self._still_here, connection)
+                await self._rest(connection)
             else:
                 self._use(successor)
                 self._hand_over(connection, successor)
@@ -317,15 +316,18 @@ class Channel:
     async def _successor(self, connection: Connection) -> Connection | None:
         if not self.has_choice:
             return None
+        if self._loop.time() - self._searched_at > 2 * SEARCH_BACKOFF.cap_ms / 1000:
+            self._failed_searches = 0  # The earlier searches belonged to another outage.
         was_silent = connection.is_silent
         await asyncio.wait([connection.closed], timeout=MOVE_WITHIN_S * self._random())
         try:
             other = await self.elsewhere(connection, able=True)
         except Unavailable as error:
             # The attempt is repeated for as long as the node has no quorum.
-            level = logging.DEBUG if self._is_stranded else logging.INFO
+            level = logging.DEBUG if self._failed_searches else logging.INFO
             log.log(level, "Cannot fail over from %s. %s", connection.address, error)
-            self._is_stranded = True
+            self._failed_searches += 1
+            self._searched_at = self._loop.time()
             return None
         if was_silent and connection.is_open and not connection.is_silent:
             other.abort("the previous node is responding again")
@@ -354,12 +356,19 @@ class Channel:
         # those requests.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
-    def _still_here(self, connection: Connection) -> None:
-        if connection is self.connection:
+    async def _rest(self, connection: Connection) -> None:
+        """Back off after a failed search, and ignore the requests to leave that arrive meanwhile.
+
+        The sources of these requests repeat them. Only a stopping node sends its request once.
+        """
+        wait_ms = search_wait_ms(self._failed_searches, connection.lease_ms, self._random())
+        await asyncio.wait([connection.closed], timeout=wait_ms / 1000)
+        self._leave = self._loop.create_future()
+        if self.has_choice and connection.is_going_away:
             self.leave()
 
     def _use(self, connection: Connection) -> None:
-        self._connection, self._is_stranded = connection, False
+        self._connection, self._failed_searches = connection, 0
         if connection.welcome.cluster != self.cluster:
             if self.cluster:
                 log.warning(

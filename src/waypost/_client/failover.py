@@ -30,6 +30,14 @@ BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
 
 The delay is capped so that clients reconnect within seconds even after a long outage.
 """
+SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
+"""The backoff between the attempts of a connected client to find a node that has a quorum.
+
+Each attempt costs a TLS handshake. The cap is half of the default lease, which starts again when
+the other nodes regain their quorum.
+"""
+_SEARCH_JITTER: Final = 0.2
+"""The random share of a delay between searches. Full jitter would double the rate of handshakes."""
 LIVED_MS: Final = 1_000
 """How long a connection must stay open to count as stable.
 
@@ -154,6 +162,12 @@ class Failover:
     def _leave(self, address: Address) -> None:
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
+
+
+def search_wait_ms(failures: int, lease_ms: int, random: float) -> int:
+    """Return the delay before the next search for a node. ``lease_ms`` is 0 without a session."""
+    wait_ms = SEARCH_BACKOFF.wait_ms(failures, jitter=1)
+    return int(min(wait_ms, lease_ms / 2 or wait_ms) * (1 - _SEARCH_JITTER * (1 - random)))
 
 
 def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from itertools import pairwise
 
 import pytest
 
@@ -12,6 +12,7 @@ from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
 from tests.support.virtual_time import now_s, on_virtual_time
 from tests.support.waiting import wait_until
+from waypost._client.backoff import Backoff
 from waypost._client.channel import RETIRE_S, Channel
 from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions
@@ -166,36 +167,38 @@ async def test_failover_from_a_stopping_node_completes_its_requests() -> None:
         assert await first.closed == "switched to another node"
 
 
-async def test_repeated_going_frames_share_one_timer_and_log_line(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("lease_ms", "longest_s"), [(0, 0.4), (400, 0.2)])
+async def test_searches_back_off_while_no_node_has_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    lease_ms: int,
+    longest_s: float,
 ) -> None:
     caplog.set_level(logging.INFO, "waypost.client")
     monkeypatch.setattr("waypost._client.channel.MOVE_WITHIN_S", 0)
-    monkeypatch.setattr("waypost._client.channel.STILL_HERE_S", 600)
-    attempts = asyncio.Queue[None]()
+    monkeypatch.setattr("waypost._client.failover.SEARCH_BACKOFF", Backoff(100, 400))
+    times: list[float] = []
 
-    async def fail(*_: object, **__: object) -> Connection:
-        attempts.put_nowait(None)
-        raise Unavailable("No other node is available.")
+    def welcome(peer: Peer, frame_id: int, body: bytes) -> None:
+        times.append(now_s())
+        ScriptedNode.welcome(peer, frame_id, body)
 
-    loop, timers = asyncio.get_running_loop(), list[asyncio.TimerHandle]()
-    call_later = loop.call_later
+    def without_a_leader(nodes: list[ScriptedNode]) -> None:
+        for node in nodes:
+            node.members = tuple(str(each.address) for each in nodes)
+        nodes[1].responders[wire.HELLO] = nodes[2].responders[wire.HELLO] = welcome
 
-    def record(delay_s: float, *args: Any, **options: Any) -> asyncio.TimerHandle:
-        timer = call_later(delay_s, *args, **options)
-        if delay_s >= 600:
-            timers.append(timer)
-        return timer
-
-    async with scenario(2) as (channel, listener, nodes):
-        await listener.received.get()
-        monkeypatch.setattr(channel, "elsewhere", fail)
-        monkeypatch.setattr(loop, "call_later", record)
-        for _ in range(3):
+    async with scenario(3, without_a_leader) as (_, listener, nodes):
+        first = await listener.received.get()
+        assert first is not None
+        first.lease_ms = lease_ms
+        while len(times) < 6:
             nodes[0].peer.send(wire.GOING, 0)
-            await attempts.get()
+            await asyncio.sleep(0.02)
 
-        assert [timer.cancelled() for timer in timers] == [True, True, False]
+        delays = [later - earlier for earlier, later in pairwise(times)]
+        assert delays == pytest.approx([0, 0.1, 0.2, longest_s, longest_s], abs=0.03)
+        assert (len(nodes[1].peers), len(nodes[2].peers)) == (3, 3)
         assert caplog.text.count("Cannot fail over") == 1
 
 
