@@ -60,6 +60,16 @@ MOVE_WITHIN_S: Final = 0.1
 
 The delay keeps the clients of a stopping node from all reconnecting at the same moment.
 """
+CACHE_AFTER_S: Final = 0.7
+"""How long a lookup that could use the cache waits for a connection, or for a silent node.
+
+The time allows for a TLS handshake and a login, and still lets the lookup end within a second.
+"""
+SKIP_AFTER_S: Final = 0.3
+"""How long such a lookup waits for the first node of a new client, if there is another node.
+
+One node that drops packets would otherwise make a third of all new clients use an outdated cache.
+"""
 SPREAD_S: Final = 2.0
 """The average delay before a new client reconnects to a randomly chosen cluster member.
 
@@ -103,7 +113,7 @@ class Channel:
         self._connection: Connection | None = None
         self._attempt: asyncio.Timeout | None = None
         """The handle that interrupts the current connection attempt, or the delay before it."""
-        self._has_connected = False
+        self._has_connected = self._has_skipped = False
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
         self._is_closed = False
@@ -111,6 +121,7 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._leave: asyncio.Future[None] = self._loop.create_future()
         self._task: asyncio.Task[None]
+        self._disconnected_at = self._loop.time()
 
     def open(self, listener: ChannelListener) -> None:
         """Start connecting in the background."""
@@ -127,6 +138,16 @@ class Channel:
     def has_choice(self) -> bool:
         """Whether there is another address to fail over to."""
         return self._failover.has_choice
+
+    @property
+    def has_connected(self) -> bool:
+        """Whether the channel has ever been connected."""
+        return self._has_connected
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the channel has never been connected, but has not tried every address yet."""
+        return not (self._is_static or self._has_connected or self._failover.has_tried_all)
 
     @property
     def why_unreachable(self) -> str:
@@ -156,6 +177,29 @@ class Channel:
                 raise self.unavailable()
             await self._changed.wait()
 
+    async def connected_promptly(self) -> Connection:
+        """Return a connection to a caller that can use cached data instead.
+
+        Raises:
+            Unavailable: The channel is closed, all addresses have failed, or the channel has been
+                disconnected for ``CACHE_AFTER_S``.
+        """
+        if self.has_choice and not self._has_connected:
+            if connection := await self._connected_within(SKIP_AFTER_S):
+                return connection
+            if not self._has_skipped:
+                self._has_skipped = True
+                self._skip_node()
+        if connection := await self._connected_within(CACHE_AFTER_S):
+            return connection
+        raise self.unavailable()
+
+    async def _connected_within(self, outage_s: float) -> Connection | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._disconnected_at + outage_s):
+                return await self.connected(patient=False)
+        return None
+
     async def reconnected(self, skip_after_s: float) -> Connection:
         """Return a connection after a pause of the process, which may have outlasted an outage.
 
@@ -172,10 +216,13 @@ class Channel:
         with suppress(TimeoutError):
             async with asyncio.timeout(skip_after_s if self.has_choice else None):
                 return await self.connected(patient=False)
+        self._skip_node()
+        return await self.connected(patient=False)
+
+    def _skip_node(self) -> None:
         if self._connection is None:
             self._failover.skip()
             self._interrupt_attempt()
-        return await self.connected(patient=False)
 
     def _interrupt_attempt(self) -> None:
         if self._attempt is not None and not self._attempt.expired():
@@ -305,7 +352,7 @@ class Channel:
                 self._use(successor)
                 self._hand_over(connection, successor)
                 connection = successor
-        self._connection = None
+        self._connection, self._disconnected_at = None, self._loop.time()
         why = connection.closed.result()
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)

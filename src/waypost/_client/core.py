@@ -186,6 +186,11 @@ class ClientCore:
             return []
         return [record.instance for record in wire.decode_resolved(body).records]
 
+    def is_only_cached(self, name: ServiceName) -> bool:
+        """Return True if the client has never reached the registry, but has cached a service."""
+        recalled = None if self.channel.has_connected else self.cache.recall(validate_service(name))
+        return recalled is not None and bool(recalled[0].records)
+
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:
         """Wait up to ``wait_s`` seconds for the registry to send its site names in the handshake.

@@ -25,7 +25,7 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
-from waypost._client.channel import Channel
+from waypost._client.channel import CACHE_AFTER_S, Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
 from waypost._client.last_resort import LastResort
@@ -43,7 +43,7 @@ from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import Unavailable, WaypostError
-from waypost.model import Change, Record, Revision, ServiceName, Source
+from waypost.model import Change, Record, Revision, ServiceName, Source, is_resolvable
 
 log = logging.getLogger("waypost.client")
 
@@ -208,14 +208,27 @@ class LiveView:
 
     async def _wait_for_response(self) -> None:
         channel = self._views.channel
+        # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
+        cached = self.cached()
+        has_instances = cached is not None and any(map(is_resolvable, cached.records))
         try:
-            await channel.connected(patient=False)
+            connection = await (
+                channel.connected_promptly() if has_instances else channel.connected(patient=False)
+            )
         except Unavailable:
             self._recall()
-            if not self.is_known:
-                await channel.connected()
-        if not self.is_known and self.error is None and self._missing is None:
-            await self._changed.wait()
+            if self.is_known:
+                return
+            connection = await channel.connected()
+        if self.is_known or self.error is not None or self._missing is not None:
+            return
+        contact_at = connection.last_contact_at
+        try:
+            async with asyncio.timeout(CACHE_AFTER_S if has_instances else None):
+                await self._changed.wait()
+        except TimeoutError:
+            if connection.last_contact_at == contact_at:
+                self._recall()
 
     def _recall(self) -> None:
         """Load the view from the cache, because the registry cannot provide it."""

@@ -100,7 +100,8 @@ class PauseDetector:
 
         The wait for the registry ends ``WAIT_S`` after a pause. A call that would fail with the old
         views passes the time that it has left as ``time_left_s``. It then waits longer, and starts
-        a round trip even if no pause was detected, because a short one can lose packets too.
+        a round trip even if no pause was detected, because a short one can lose packets too. If
+        the views come from the disk cache, such a call also waits for the first connection.
         """
         await asyncio.sleep(0)  # The loop reads its sockets between two iterations.
         self.note_running()
@@ -108,6 +109,11 @@ class PauseDetector:
         may_start = began_s > self._refreshed_s + QUIET_S and not self._is_refreshing
         if time_left_s > 0 and may_start and connection is not None and not connection.is_silent:
             self._start_refresh(0)
+        if time_left_s > 0 and self._channel.is_starting:
+            with suppress(TimeoutError, WaypostError):
+                async with asyncio.timeout(min(time_left_s, self._timeout_s)):
+                    await self._channel.connected(patient=False)
+                    await self._views.loaded()
         while self._refresh is not None and self._is_refreshing:
             wait_s = min(time_left_s, WAIT_S if self._is_outage else self._timeout_s)
             if (left_s := max(self._waits_until, began_s + wait_s) - self._loop.time()) <= 0:

@@ -25,6 +25,7 @@ from waypost._client.arguments import (
     validate_types,
 )
 from waypost._client.check import Check
+from waypost._client.connection import Connection
 from waypost._client.core import ClientCore
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.live_views import Watch
@@ -558,12 +559,14 @@ class Registry:
             ages_ms = site_ages_ms(self._cached(service)) if self._core.site_names else None
             return wire.Resolve(service, query, consistency, stale_ms, self._channel.seen, ages_ms)
 
+        async def connect() -> Connection:
+            recalled = None if wants_fresh else self._recall(service, query)
+            if recalled is not None and recalled.records:
+                return await self._channel.connected_promptly()
+            return await self._channel.connected(patient=recalled is None)
+
         try:
-            body = await self._requests.send(
-                wire.RESOLVE,
-                request,
-                is_patient=lambda: wants_fresh or self._recall(service, query) is None,
-            )
+            body = await self._requests.send(wire.RESOLVE, request, connect=connect)
         except Unavailable as error:
             recalled = None if wants_fresh else self._fall_back(service, query, error)
             if recalled is None:

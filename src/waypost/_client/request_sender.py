@@ -8,7 +8,7 @@ Retries are limited both by the request's deadline and by a retry budget that al
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from waypost._client.backoff import Backoff
@@ -100,7 +100,7 @@ class RequestSender:
         kind: int,
         request: Callable[[], object] | None = None,
         *,
-        is_patient: Callable[[], bool] = lambda: True,
+        connect: Callable[[], Awaitable[Connection]] | None = None,
         more_s: float = 0.0,
     ) -> bytes:
         """Send a request, retrying if necessary, and return the response body.
@@ -108,8 +108,8 @@ class RequestSender:
         Args:
             kind: The frame kind.
             request: A function that builds the request for each attempt, or None for an empty body.
-            is_patient: A function that returns True if the request should keep waiting while the
-                registry is unreachable.
+            connect: A function that waits for a connection while there is none. By default, the
+                request waits until its timeout.
             more_s: Extra time to allow on top of the client's timeout, in seconds.
         """
         timeout_s = self._timeout_s + more_s
@@ -125,7 +125,7 @@ class RequestSender:
                 while True:
                     connection = self._channel.connection
                     if connection is None:
-                        connection = await self._channel.connected(patient=is_patient())
+                        connection = await (connect or self._channel.connected)()
                     try:
                         if connection is not refused_by or not self._channel.has_choice:
                             refused_by = connection

@@ -133,8 +133,9 @@ class ServiceNames(ABC):
         found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
         if found is None:
             return False
-        names = self._client().site_names
-        return names is None or found[1] in names
+        client = self._client()
+        names = client.site_names
+        return names is None or found[1] in names or client.is_only_cached(host)
 
     def _find_at_site(self, host: str) -> Route | None:
         """Return the route for a host such as ``orders.west``, whose last label is a site name.
@@ -143,7 +144,7 @@ class ServiceNames(ABC):
         method blocks.
         """
         client = self._client()
-        if client.site_names is None:
+        if client.site_names is None and not client.is_only_cached(host):
             client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
         if not self._may_name_site(host) or is_machine(host):
             return None
