@@ -63,6 +63,7 @@ class ScriptedNode:
         self.leader = ""
         self.revision = 1
         self.stale_ms = 0
+        self.traffic_ms = 0
         self.ping_ms = 1000
         self.deadline_ms = 5000
         self.responders: dict[int, Responder] = {wire.HELLO: ScriptedNode.welcome}
@@ -101,6 +102,7 @@ class ScriptedNode:
                 node.members,
                 node.leader,
                 stale_ms=node.stale_ms,
+                traffic_ms=node.traffic_ms,
             ),
         )
 

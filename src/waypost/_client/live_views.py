@@ -397,6 +397,17 @@ class LiveView:
 
     # Subscribers
 
+    @property
+    def can_report(self) -> bool:
+        """See ``LiveViews.can_report``."""
+        return self._views.can_report
+
+    def refresh_rollout(self) -> None:
+        """Refresh the subscribers if they treat a rollout differently now."""
+        if self.rule is not None and self.rule.rollout is not None:
+            for refresh in self.refreshes:
+                refresh()
+
     def _notify(self, changes: list[Change]) -> None:
         if changes:
             self._saved_at = 0.0
@@ -492,6 +503,8 @@ class LiveViews:
         """The progress of the connected node, or None if the client has never connected."""
         self.by_id: dict[int, LiveView] = {}
         """The views by their watch id on the current connection."""
+        self.can_report = False
+        """Whether traffic reports reach a node that has a quorum, and so can end a rollout."""
         self._by_service: dict[ServiceName, LiveView] = {}
         self._loop = asyncio.get_running_loop()
         self._seen_before = 0, 0.0
@@ -599,6 +612,15 @@ class LiveViews:
         for live_view in list(self._by_service.values()):
             live_view.begin()
         self._poll_if_stale()
+        self._update_can_report()
+
+    def _update_can_report(self) -> None:
+        connection, is_current = self.connection, self.node is not None and not self.node.is_stale
+        can_report = is_current and connection is not None and connection.welcome.traffic_ms > 0
+        if can_report != self.can_report:
+            self.can_report = can_report
+            for live_view in self._by_service.values():
+                live_view.refresh_rollout()
 
     def _poll_if_stale(self) -> None:
         if self.node is not None and self.node.is_stale and self._by_service:
@@ -613,6 +635,7 @@ class LiveViews:
         self.by_id.clear()
         for live_view in self._by_service.values():
             live_view.lost()
+        self._update_can_report()
 
     def close(self) -> None:
         """Close all watches, and wake any readers that are waiting for a change."""

@@ -34,6 +34,7 @@ from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FAILED, FIRST_ATTEMPTS_MAX, OVERDUE, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import bucket_of
 from waypost.errors import Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
@@ -397,9 +398,20 @@ class LiveService:
             self.pool.replace(
                 records or expired,
                 excluded=len(registered) - len(records),
-                rule=self.live_view.rule,
+                rule=self._rule_for(records),
             )
             self.is_ready = self.live_view.view.source is not None
+
+    def _rule_for(self, records: tuple[Record, ...]) -> RoutingRule | None:
+        """Return the routing rule, without its rollout if the rollout cannot see these calls.
+
+        The pool lets a failing version keep its share during a rollout, which only helps if the
+        failures are reported. Calls to other sites are never reported.
+        """
+        rule, can_report = self.live_view.rule, self.traffic and self.live_view.can_report
+        if rule is None or (can_report and not any(record.site for record in records)):
+            return rule
+        return msgspec.structs.replace(rule, rollout=None)
 
 
 class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):

@@ -1,14 +1,19 @@
 """A view gets its routing rule from the node, and keeps it across reconnects and in the cache."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+import pytest
+from msgspec.structs import replace
 
-from tests.support.scripted_node import client_and_node, connect_here, scripted
+from tests.support.scripted_node import Peer, client_and_node, connect_here, scripted
+from tests.support.waiting import wait_until
 from tests.unit.client.records import record
+from waypost._client.registry import core_of
 from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing import Rollout, RoutingRule
 
 RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
 
@@ -51,6 +56,51 @@ async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path)
         await watch.ready()
 
         assert (watch.source, watch._queue.live_view.rule) == ("disk", RULE)
+
+
+@pytest.mark.parametrize("fault", ["disconnect", "no quorum", "reports disabled"])
+async def test_failing_canary_is_ejected_while_its_failures_cannot_be_reported(fault: str) -> None:
+    rule = RoutingRule({"1": 50, "2": 50}, rollout=Rollout("2", {"1": 100}, (50, 100), 1_000))
+    records = [
+        replace(each, instance=replace(each.instance, version=each.instance.id))
+        for each in (record("1"), record("2"))
+    ]
+
+    def send_state(peer: Peer, watch_id: int, body: bytes) -> None:
+        peer.send(wire.RULE, watch_id, rule)
+        peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, records))
+
+    async def failures_in_100_calls() -> int:
+        failures = 0
+        for _ in range(100):
+            with suppress(ConnectionError):
+                async with service.call() as instance:
+                    if instance.version == "2":
+                        failures += 1
+                        raise ConnectionError
+        return failures
+
+    async with client_and_node() as (registry, node):
+        node.traffic_ms, node.responders[wire.WATCH] = 1_000, send_state
+        service, views = registry.service("orders"), core_of(registry).views
+        assert await failures_in_100_calls() >= 45
+
+        if fault == "disconnect":
+            node.is_silent = True
+        elif fault == "no quorum":
+            node.stale_ms = 60_000
+        else:
+            node.traffic_ms = 0
+        node.peer.close()
+        await wait_until(lambda: len(node.peers) == 2 and not views.can_report)
+        if fault != "disconnect":
+            await core_of(registry).channel.connected()
+        assert await failures_in_100_calls() <= 10
+
+        node.is_silent, node.stale_ms, node.traffic_ms = False, 0, 1_000
+        node.peer.close()
+        await wait_until(lambda: views.can_report)
+        assert await failures_in_100_calls() >= 45
 
 
 async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
