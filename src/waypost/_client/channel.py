@@ -35,7 +35,7 @@ from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.identities import WARN_OF_END_MS
-from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError, with_cause
+from waypost.errors import CutOff, Invalid, Unauthenticated, Unavailable, WaypostError, with_cause
 from waypost.model import Revision
 
 log = logging.getLogger("waypost.client")
@@ -316,7 +316,10 @@ class Channel:
                 continue
             except WaypostError as error:
                 is_busy = isinstance(error, SlowHandshake)
-                self._failover.failed(attempt.address, str(error), is_busy=is_busy)
+                is_refused = isinstance(error, Unauthenticated | WrongRegistry | CutOff)
+                self._failover.failed(
+                    attempt.address, str(error), is_busy=is_busy, is_refused=is_refused
+                )
                 if isinstance(error, Unauthenticated | WrongRegistry):
                     self.refusal = error
                 log.debug("%s: %s", attempt.address, error)

@@ -30,14 +30,19 @@ BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
 
 The delay is capped so that clients reconnect within seconds even after a long outage.
 """
+REFUSED_CAP_MS: Final = 5_000
+"""The longest delay after a node has refused the login.
+
+Such an attempt costs the node a TLS handshake, unlike an attempt that does not reach it.
+"""
 SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
 """The backoff between the attempts of a connected client to find a node that has a quorum.
 
 Each attempt costs a TLS handshake. The cap is half of the default lease, which starts again when
 the other nodes regain their quorum.
 """
-_SEARCH_JITTER: Final = 0.2
-"""The random share of a delay between searches. Full jitter would double the rate of handshakes."""
+_HANDSHAKE_JITTER: Final = 0.2
+"""The random share of a delay between handshakes. Full jitter would double their rate."""
 LIVED_MS: Final = 1_000
 """How long a connection must stay open to count as stable.
 
@@ -64,12 +69,13 @@ class Failover:
 
     __slots__ = (
         "_at",
-        "_backoff",
         "_failures",
         "_given",
+        "_hurry_ms",
         "_order",
         "_random",
         "_was_busy",
+        "_was_refused",
         "_whys",
     )
 
@@ -80,9 +86,9 @@ class Failover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = False
+        self._was_busy = self._was_refused = False
         self._whys: dict[Address, str] = {}
-        self._backoff = BACKOFF
+        self._hurry_ms = REFUSED_CAP_MS
 
     @property
     def has_choice(self) -> bool:
@@ -101,8 +107,7 @@ class Failover:
 
     def hurry(self, within_ms: int) -> None:
         """Cap the backoff at ``within_ms``, so that the client reconnects before its lease ends."""
-        cap_ms = min(self._backoff.cap_ms, within_ms)
-        self._backoff = msgspec.structs.replace(self._backoff, cap_ms=cap_ms)
+        self._hurry_ms = min(self._hurry_ms, within_ms)
 
     def learn(self, members: Sequence[Address]) -> list[Address]:
         """Update the list of cluster members, and return the newly added addresses."""
@@ -120,13 +125,23 @@ class Failover:
     def next(self) -> Attempt:
         """Return the next connection attempt."""
         count = len(self._order)
-        wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._random())
+        cap_ms, jitter = BACKOFF.cap_ms, self._random()
+        if self._was_refused:
+            cap_ms, jitter = REFUSED_CAP_MS, _narrow(jitter)
+        backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
+        wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
         doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
         timeout_factor = 1 << min(doublings, TIMEOUT_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, timeout_factor)
 
-    def failed(self, address: Address, why: str, *, is_busy: bool = False) -> None:
-        """Record a failed connection attempt. ``is_busy`` means that its handshake timed out."""
+    def failed(
+        self, address: Address, why: str, *, is_busy: bool = False, is_refused: bool = False
+    ) -> None:
+        """Record a failed connection attempt.
+
+        ``is_busy`` means that its handshake timed out, and ``is_refused`` that its login failed.
+        """
+        self._was_refused = is_refused
         self._was_busy |= is_busy
         self._failures += 1
         self._whys[address] = why
@@ -167,7 +182,11 @@ class Failover:
 def search_wait_ms(failures: int, lease_ms: int, random: float) -> int:
     """Return the delay before the next search for a node. ``lease_ms`` is 0 without a session."""
     wait_ms = SEARCH_BACKOFF.wait_ms(failures, jitter=1)
-    return int(min(wait_ms, lease_ms / 2 or wait_ms) * (1 - _SEARCH_JITTER * (1 - random)))
+    return int(min(wait_ms, lease_ms / 2 or wait_ms) * _narrow(random))
+
+
+def _narrow(random: float) -> float:
+    return 1 - _HANDSHAKE_JITTER * (1 - random)
 
 
 def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:

@@ -212,3 +212,18 @@ def test_slow_handshake_selects_the_longest_timeout() -> None:
     assert failover.next().timeout_factor == 8
     failover.lost(failover.next().address, "closed", lived_ms=60_000)
     assert failover.next().timeout_factor == 1
+
+
+def test_refused_logins_back_off_further_than_failed_connections() -> None:
+    address = Address("127.0.0.1", 1)
+    failover = Failover([address], lambda: 0.0)
+
+    for _ in range(10):
+        failover.failed(address, "expired", is_refused=True)
+    assert failover.next().wait_ms == 4_000
+
+    failover.hurry(1_000)
+    assert failover.next().wait_ms == 800
+
+    failover.failed(address, "connection refused")
+    assert failover.next().wait_ms == 0
