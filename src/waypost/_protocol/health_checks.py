@@ -86,6 +86,11 @@ ALIVE: Final = "serfHealth"
 The session of an agent is a TTL check with this id. A machine without an agent has no stored check,
 and always counts as alive.
 """
+AGENT_SILENT: Final = "Agent is silent, but eviction is paused"
+"""The output of an agent's session that has expired during an eviction pause.
+
+The check keeps passing, but the machine's instances are suspect and its lock sessions have ended.
+"""
 BY_AGENT: Final = "agent:"
 """The prefix of ``Check.registered_from`` for a check that runs on the agent named after it."""
 
@@ -247,6 +252,20 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
 def is_agent_session(state: CheckState) -> bool:
     """Return True if a check is the session of its node's agent."""
     return bool(state.node) and state.check.id == ALIVE and state.check.kind == "ttl"
+
+
+def is_paused_agent(state: CheckState | None) -> bool:
+    """Return True if a check is the session of an agent whose eviction is paused."""
+    return (
+        state is not None
+        and (state.status, state.output) == ("passing", AGENT_SILENT)
+        and is_agent_session(state)
+    )
+
+
+def is_live_agent(state: CheckState | None) -> bool:
+    """Return True if an agent's session exists and has not expired."""
+    return state is not None and state.status == "passing" and not is_paused_agent(state)
 
 
 def agent_session(node_checks: Iterable[CheckState]) -> CheckState | None:

@@ -16,7 +16,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
-from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, cut_output
+from waypost._protocol.health_checks import (
+    Check,
+    CheckKey,
+    CheckState,
+    NodeName,
+    cut_output,
+    is_paused_agent,
+)
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
@@ -32,6 +39,7 @@ CHECKS_MAX: Final = 200_000
 The limit bounds both memory use and the number of probes that the nodes must run.
 """
 WHY_CONNECTION_LOST: Final = "connection lost"
+WHY_AGENT_SILENT: Final = "agent is silent; eviction is paused"
 
 
 # Command handlers
@@ -133,13 +141,17 @@ def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> N
     instance, key = record.instance, key_of(record)
     if checked.checks != catalog.checks.own(key):
         _changed(catalog, instance.service)
-    _update_record(catalog, record, *catalog.checks.put(key, instance.node, checked))
+    health, why = catalog.checks.put(key, instance.node, checked)
+    _update_record(catalog, record, health, why, record.suspect)
     end_without_checks(catalog, instance.node)
 
 
 def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
-    """Replace a node's checks, and update the records of all instances on the node."""
-    checks = catalog.checks
+    """Replace a node's checks, and update the records of all instances on the node.
+
+    While the eviction of the node's agent is paused, the instances without a session are suspect.
+    """
+    checks, is_paused = catalog.checks, any(map(is_paused_agent, states))
     checks.put_of_node(node, states)
     if not states and node not in catalog.nodes.entries:
         catalog.owners.release((NODE, node))
@@ -148,7 +160,12 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
         checked = checks.instances.get(key) or _declared(record)
-        _update_record(catalog, record, *checks.put(key, node, checked))
+        health, why = checks.put(key, node, checked)
+        if record.session or key[1] in catalog.services.by_name[key[0]].orphans:
+            _update_record(catalog, record, health, why, record.suspect)
+        else:
+            why = why or (WHY_AGENT_SILENT if is_paused else "")
+            _update_record(catalog, record, health, why, is_paused)
     end_without_checks(catalog, node)
 
 
@@ -238,19 +255,22 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
     set_checked(catalog, record, replace(checked, checks=states))
 
 
-def _update_record(catalog: Catalog, record: Record, health: Health, why: str) -> None:
-    """Update an instance's record if the given health or reason differs from the stored one."""
+def _update_record(
+    catalog: Catalog, record: Record, health: Health, why: str, is_suspect: bool
+) -> None:
+    """Update an instance's record if any of the given values differs from the stored one."""
     # A suspect instance (one whose client has disconnected) must always have a reason. Keep the
     # existing reason if the health is unchanged. Otherwise, use "connection lost".
-    if record.suspect and not why:
+    if is_suspect and not why:
         why = record.why if health == record.health else WHY_CONNECTION_LOST
-    if health == record.health and why == record.why:
+    if (health, why, is_suspect) == (record.health, record.why, record.suspect):
         return
     shown = replace(
         record,
         health=health,
         since_ms=record.since_ms if health == record.health else catalog.now_ms,
         why=why,
+        suspect=is_suspect,
         revision=catalog.revision,
     )
     service = catalog.services.by_name[record.instance.service]

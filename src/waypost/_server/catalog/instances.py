@@ -34,7 +34,7 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.overrides import overridden
-from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, unknown_service
+from waypost._server.catalog.tables.services import ServiceEntry, unknown_service
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
 from waypost.model import InstanceId, Record, SessionId
@@ -116,7 +116,7 @@ def _register_again(
             return unknown_session(session_id)
     incarnation = given.incarnation
     if incarnation == 0:
-        is_same = is_same_session and not (before.suspect and is_orphan(before))
+        is_same = is_same_session and held.id not in service.orphans
         incarnation = held.incarnation
         if not is_same:
             incarnation = max(catalog.next_serial(), incarnation + 1)

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
-from waypost._protocol.health_checks import NodeName
+from waypost._protocol.health_checks import NodeName, is_paused_agent
 from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
@@ -159,10 +159,10 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
 
 
 def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
-    """Return True if the given check is critical or does not exist.
+    """Return True if the given check is critical, does not exist, or belongs to a silent agent.
 
     The check may belong to the node or to any instance on the node.
     """
     service, check_id = split_check(reference)
     found = catalog.check_on(node, check_id, lambda name: service in (None, name))
-    return found is None or found.status == "critical"
+    return found is None or found.status == "critical" or is_paused_agent(found)

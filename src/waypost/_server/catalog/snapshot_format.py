@@ -741,12 +741,13 @@ class _Loader:
                     )
                 session.held.extend((name, instance_id))
             elif record.suspect:
-                if instance_id not in service.orphans:
+                if instance_id in service.orphans:
+                    self._orphans += 1
+                elif not record.instance.node:  # Otherwise its agent is silent.
                     raise _damaged(
                         f"instance {instance_id!r} of {name!r} is an orphan but is not listed "
                         "as one"
                     )
-                self._orphans += 1
             service.rows[instance_id] = pack(record)
             if record.instance.node:
                 self._catalog.nodes.moved((name, instance_id), "", record.instance.node)

@@ -45,6 +45,7 @@ from waypost._protocol.health_checks import (
     CheckStatus,
     NodeEntry,
     agent_session,
+    is_live_agent,
 )
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.overrides import is_maintenance
@@ -301,7 +302,7 @@ async def members(call: Call) -> Response:
         session = agent_session(catalog.checks.of_node(entry.name))
         if session is None or entry.name in servers:
             return None
-        status = _MEMBER_FAILED if session.status == "critical" else _MEMBER_ALIVE
+        status = _MEMBER_ALIVE if is_live_agent(session) else _MEMBER_FAILED
         member = _member(entry.name, join_host_port(entry.address, 0), datacenter, role="node")
         return member | {"Status": status}
 

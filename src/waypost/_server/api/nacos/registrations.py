@@ -17,7 +17,7 @@ from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, key_of
+from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
@@ -210,7 +210,7 @@ class Registrations:
     async def renew(self, name: NacosName, host: Host) -> Record | None:
         """Handle a heartbeat. Return the record, or None if the host must be registered again."""
         record = await self.find_latest(name, await self.locate(name, host))
-        if record is None or is_orphan(record):
+        if record is None or (record.suspect and not record.session):
             return None
         try:
             if not self._registry.is_connected(*key_of(record)):

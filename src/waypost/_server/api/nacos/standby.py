@@ -3,7 +3,7 @@
 Several connections can register the same address, for example workers that share a port, or the old
 and the new process during a restart. Nacos stores a separate instance for each connection. Waypost
 stores one record, which belongs to the most recent connection. The other connections remain on
-standby and register the instance again when that record is removed.
+standby and register the instance again when that record is removed or becomes suspect.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from waypost._protocol.commands import Register
 from waypost._server.api.nacos.registrations import BATCH_MAX
 from waypost._server.catalog.rows import Records
-from waypost._server.catalog.tables.services import is_orphan
 from waypost._server.interop.nacos.instances import WHY_DISABLED
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.reads.watches import ChangeBatch
@@ -61,7 +60,7 @@ class Standby:
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
             held = (self._reads.catalog.service(own.instance.service) or {}).get(instance_id)
-            if held is None or is_orphan(held):
+            if held is None or held.suspect:
                 instance = replace(own.instance, incarnation=0)
                 due.append(Register(instance, own.session, own.health, own.why))
                 self.forget(instance_id)

@@ -24,7 +24,8 @@ class ServiceEntry(Mapping[InstanceId, Record]):
 
     Invariants:
 
-    - ``orphans`` contains exactly the records for which ``is_orphan`` is true, oldest first.
+    - ``orphans`` contains exactly the instances whose session has expired, but whose eviction the
+      rate limit delays, oldest first. Their records are suspect and have no session.
     - ``rows`` is never empty between log entries.
     """
 
@@ -133,8 +134,10 @@ class ServiceTable:
                 self.by_name[service.name] = service
             self.instance_count += 1
         elif before.suspect or record.suspect:
-            was_orphan = is_orphan(before)
-            if was_orphan != is_orphan(record):
+            # The instances of a silent agent are also suspect without a session, but never had one.
+            was_orphan = instance_id in service.orphans
+            had_session = was_orphan or bool(before.session)
+            if was_orphan != (had_session and record.suspect and not record.session):
                 (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
         service.rows[instance_id] = row = pack(record)
         self.changes.append((service.name, kind, self.author, row))
@@ -146,7 +149,7 @@ class ServiceTable:
         """
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
-        if is_orphan(last):
+        if last.instance.id in service.orphans:
             self._drop_orphan(service, last.instance.id)
         self.instance_count -= 1
         if not service.rows:
@@ -193,15 +196,6 @@ class ServiceTable:
         if not service.orphans:
             del self.orphaned[service.name]
         self.orphan_count -= 1
-
-
-def is_orphan(record: Record) -> bool:
-    """Return True if the instance's session has expired but the instance is not yet evicted.
-
-    This happens when the rate limit delays an eviction. Only an instance with a session can become
-    suspect, so a suspect instance without a session must have lost its session to expiry.
-    """
-    return record.suspect and not record.session
 
 
 def key_of(record: Record) -> InstanceKey:

@@ -2,7 +2,8 @@
 
 A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
 nothing to the log. When it expires, the machine's instances become critical and its lock sessions
-end, as for any other node check.
+end, as for any other node check. If many agents are silent, the instances only become suspect (see
+``ttl_checks``).
 """
 
 from hashlib import blake2b
@@ -21,6 +22,7 @@ from waypost._protocol.health_checks import (
     NodeName,
     agent_session,
     cut_output,
+    is_live_agent,
     validate_node,
 )
 from waypost._server.features.checks.operations import CheckOperations
@@ -72,7 +74,7 @@ class AgentOperations:
             # The agent forgets the registrations that the response omits, so do not lag behind.
             await node.barrier()
         session = self._require_free_name(report)
-        is_alive = session is not None and session.status == "passing"
+        is_alive = is_live_agent(session)
         if not is_alive:  # A machine that returns must not show its old results as current.
             await self._store_results(report)
         entry = node.catalog.nodes.entries.get(report.name)
@@ -94,7 +96,7 @@ class AgentOperations:
         session = agent_session(self._node.catalog.checks.of_node(report.name))
         if session is None or session.check.registered_from == report.address:
             return session
-        if session.status == "passing" and session.check.registered_from:
+        if is_live_agent(session) and session.check.registered_from:
             raise Rejected(
                 f"The agent at {session.check.registered_from} already has the name "
                 f"{report.name!r}. Give each machine its own host name, or pass --name."

@@ -17,9 +17,11 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
         return ProbeResult("critical", f"Instance {target} is not registered.")
     health, held = record.health, catalog.checks.instances.get((service, instance_id))
     owner = (catalog.service(state.service) or {}).get(state.id)
+    is_suspect = record.suspect
     if held is not None and owner is not None and owner.instance.node == record.instance.node:
         health, _ = worst(held.declared, "", held.checks)
+        is_suspect = is_suspect and not owner.suspect  # A silent agent makes both suspect.
     status: CheckStatus = "critical"
-    if health in ("passing", "warning") and not record.suspect:
+    if health in ("passing", "warning") and not is_suspect:
         status = "passing" if health == "passing" else "warning"
-    return ProbeResult(status, f"Instance {target} is {'suspect' if record.suspect else health}.")
+    return ProbeResult(status, f"Instance {target} is {'suspect' if is_suspect else health}.")

@@ -62,7 +62,8 @@ class Reaper:
             # recently. The instance may have recovered during the outage, when it could not report
             # its status.
             return
-        if self._node.eviction_pause.keeps(entry.key):
+        pause = self._node.eviction_pause
+        if pause.waits_for_agent(entry.key) or pause.keeps(entry.key):
             return
         if state.service:
             self._proposals.offer(

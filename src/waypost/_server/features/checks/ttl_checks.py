@@ -2,15 +2,20 @@
 
 A renewal that confirms the current status is not written to the log. While many providers are
 silent together (see ``eviction_pause``), a check does not expire if that would leave its service
-without usable instances.
+without usable instances. The session of an agent then gets the output ``AGENT_SILENT`` instead of
+the status "critical", so every node knows its state, even after a restart. The checks on the
+agent's machine wait for the agent, because they are renewed through it.
 """
 
 import asyncio
 from typing import Final
 
 from waypost._protocol.health_checks import (
+    AGENT_SILENT,
+    CheckState,
     agent_session,
     is_agent_session,
+    is_paused_agent,
 )
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -28,6 +33,13 @@ An agent that takes longer loses its session anyway.
 """
 TTL_EXPIRED: Final = "TTL expired"
 """The start of the output of a TTL check that was not renewed in time."""
+_AGENT_DEAD: Final = "Agent not live or unreachable"
+"""The output of an agent's session that has expired. The text is Consul's."""
+_AGENT_INTERVAL_SHARE: Final = 0.5
+"""The renewal interval that the pause assumes for an agent, as a share of the session's TTL.
+
+Two silent agents then wait 8 s for a third provider, which may have the default lease of 10 s.
+"""
 
 
 class TtlChecks:
@@ -46,7 +58,9 @@ class TtlChecks:
     def reported(self, entry: RosterEntry) -> None:
         """Restart the TTL after a log entry has updated the check."""
         state = self._proposals.state_of(entry)
-        if state is not None and not state.output.startswith(TTL_EXPIRED):
+        if is_paused_agent(state):
+            return
+        if state is not None and not state.output.startswith((TTL_EXPIRED, _AGENT_DEAD)):
             self._note_renewal(entry)
         else:
             self.restart(entry)
@@ -92,14 +106,24 @@ class TtlChecks:
         elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
             entry.due_s = now_s + RETRY_S / 20
         elif late_s >= 0:
-            if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
-                last = f" Last output: {state.output}" if state.output else ""
-                why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
-                if is_agent_session(state):
-                    why = "Agent not live or unreachable"
-                self._proposals.report(entry, ProbeResult("critical", why))
+            if state and is_pending and not entry.is_proposing:
+                self._expire(entry, state)
             entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
         self._arm_ttl(entry)
+
+    def _expire(self, entry: RosterEntry, state: CheckState) -> None:
+        """Propose the result of a check whose TTL has passed, unless eviction is paused."""
+        ttl_ms = state.check.ttl_ms
+        if is_agent_session(state):
+            interval_ns = int(_AGENT_INTERVAL_SHARE * ttl_ms * 1e6)
+            if not self._node.eviction_pause.keeps(entry.key, interval_ns=interval_ns):
+                self._proposals.report(entry, ProbeResult("critical", _AGENT_DEAD))
+            elif not is_paused_agent(state):
+                self._proposals.report(entry, ProbeResult("passing", AGENT_SILENT))
+        elif not self._is_kept(entry):
+            last = f" Last output: {state.output}" if state.output else ""
+            why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
+            self._proposals.report(entry, ProbeResult("critical", why))
 
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
         """Return True if an agent may be failing over with a timely renewal of this TTL check.
@@ -129,20 +153,19 @@ class TtlChecks:
     def _is_kept(self, entry: RosterEntry) -> bool:
         """Return True if a TTL check keeps its status because eviction is paused.
 
-        The instance does not become suspect and still receives calls, so it is kept only if its
-        service has no other usable instance. A check that a lock session depends on always expires
-        on time.
+        Unless its agent is silent, the instance does not become suspect and still receives calls,
+        so it is kept only if its service has no other usable instance. A check that a lock session
+        depends on always expires on time.
         """
-        service, instance_id, _, check_id = entry.key
-        catalog = self._node.catalog
-        if not service:
-            return False
-        node = catalog.services.record((service, instance_id)).instance.node
+        service, instance_id, node, check_id = entry.key
+        catalog, pause = self._node.catalog, self._node.eviction_pause
+        node = node or catalog.services.record((service, instance_id)).instance.node
         references = {check_id, bound_check(service, check_id)}
         for name in catalog.lock_sessions.dependent.get(node, ()):
             lock_session = catalog.lock_sessions.find(name)
             if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
                 return False
-        return self._node.eviction_pause.keeps(
-            entry.key, interval_ns=int(entry.renewal_interval_s * 1e9), only_if_all_silent=True
+        interval_ns = int(entry.renewal_interval_s * 1e9)
+        return pause.waits_for_agent(entry.key, interval_ns) or pause.keeps(
+            entry.key, interval_ns=interval_ns, only_if_all_silent=True
         )

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from waypost._protocol.health_checks import agent_session
+from waypost._protocol.health_checks import agent_session, is_live_agent
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 
@@ -24,7 +24,7 @@ async def agents_of(node: Node) -> list[AgentHealth]:
         AgentHealth(
             session.node,
             session.check.registered_from,
-            session.status == "passing",
+            is_live_agent(session),
             max(0, now_ms - session.since_ms),
         )
         async for states in cooperatively(list(node.catalog.checks.nodes.values()))

@@ -1,15 +1,16 @@
 """Pause eviction while many providers are silent at the same time.
 
-A provider that closes its connection has probably died. A provider that merely falls silent may
-only have lost its route to the registry, and that is the likely cause if others fell silent with
-it. Such providers stay registered as suspects, which consumers use only if a service has no other
-instance. A pause that was not needed therefore costs little.
+A provider that falls silent may only have lost its route to the registry, and that is the likely
+cause if others fell silent with it. Such providers stay registered as suspects, which consumers use
+only if a service has no other instance. A pause that was not needed therefore costs little.
+
+An agent is one provider, together with everything on its machine, even if that is nothing.
 
 Eviction of a silent provider is paused if both of these conditions hold:
 
 - At least ``TOGETHER_MIN`` providers, of any services, fell silent within one lease of each other.
-  The providers of each other identity count as one in total, so a single tenant cannot pause the
-  eviction of another tenant's instances.
+  The providers of each other identity count as one in total, and so do all identities of another
+  trust rule. A single tenant therefore cannot pause the eviction of another tenant's instances.
 - More than ``EVICTIONS_PERCENT`` of the instances of one of the provider's services are silent.
   This is the share that ``catalog.eviction`` considers too large to be a coincidence.
 
@@ -29,15 +30,23 @@ has restarted or joined learns about the pause before the leases that it monitor
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from waypost._protocol.commands import ReportSilence, SilenceStage
-from waypost._protocol.health_checks import CheckKey
+from waypost._protocol.health_checks import (
+    ALIVE,
+    CheckKey,
+    NodeName,
+    agent_session,
+    is_paused_agent,
+)
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.trust_rules import tenant_of
 from waypost._server.catalog.eviction import EVICTIONS_PERCENT
 from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import Session
 from waypost.model import InstanceId, InstanceKey, ServiceName, SessionId, is_pickable
@@ -74,9 +83,23 @@ among its own.
 """
 _SECOND_NS: Final = 1_000_000_000
 _K = TypeVar("_K")
+_V = TypeVar("_V")
 
 Subject = SessionId | CheckKey
 """A session or a TTL check, each of which a provider must renew."""
+
+
+class _Provider(NamedTuple):
+    """The unit that counts toward ``TOGETHER_MIN``."""
+
+    name: Subject
+    """The session of the agent on the provider's machine, or else the provider's own subject."""
+    host: str
+    has_agent: bool
+
+    def fails_with(self, other: "_Provider") -> bool:
+        """Return True if one is an agent, and the other runs at its address without using it."""
+        return self.host == other.host and self.has_agent != other.has_agent
 
 
 class _Silence(msgspec.Struct):
@@ -86,6 +109,7 @@ class _Silence(msgspec.Struct):
     lease_ns: int
     limit_ns: int
     owner: str
+    provider: _Provider
     instances: list[InstanceKey]
     is_kept: bool = False
     keep_until_ns: int = 0
@@ -105,8 +129,10 @@ class EvictionPause:
         self._clock = clock
         self._silences: dict[Subject, _Silence] = {}
         self._by_service: dict[ServiceName, Counter[InstanceId]] = {}
-        self._by_second: dict[int, Counter[str]] = {}
-        """The number of each identity's providers that fell silent in each second."""
+        self._by_second: dict[int, dict[str, Counter[_Provider]]] = {}
+        """The providers of each identity that fell silent in each second."""
+        self._returned_until_ns: dict[Subject, int] = {}
+        """The time until which each agent that was silent may still deliver renewals."""
         self._all_silent: set[ServiceName] = set()
         """The services that had no responsive instance when last examined, within this second."""
         self._reports: list[ReportSilence] = []
@@ -169,7 +195,8 @@ class EvictionPause:
             silence.instances = instances
             self._count(silence, 1)
         is_needed = self._is_all_silent if only_if_all_silent else self._exceeds_silent_share
-        is_paused = silence.is_kept and not silence.is_waiting
+        was_kept = silence.is_kept or self._is_paused_agent(subject)
+        is_paused = was_kept and not silence.is_waiting
         together = TOGETHER_MIN if is_paused else self._count_together(silence)
         silence.is_waiting = together < TOGETHER_MIN
         until_ns = silence.keep_until_ns
@@ -183,12 +210,38 @@ class EvictionPause:
             self._report(silence, "kept" if is_kept else "overdue")
         return is_kept
 
+    def waits_for_agent(self, key: CheckKey, interval_ns: int | None = None) -> bool:
+        """Return True if a check may lack a report only because its machine's agent is silent.
+
+        The agent's session then decides about the check's instance. ``interval_ns`` is the longest
+        time between two renewals of a TTL check that has just expired.
+        """
+        catalog, now_ns = self._catalog(), self._clock()
+        machine = key[2] or catalog.services.record(key[:2]).instance.node
+        agent, session = _agent_key(machine), agent_session(catalog.checks.of_node(machine))
+        if session is None or session.status == "critical":
+            return False
+        if is_paused_agent(session) or now_ns < self._returned_until_ns.get(agent, 0):
+            return True
+        lease_ns = session.check.ttl_ms * 1_000_000
+        if (silence := self._silences.get(agent)) is not None:
+            return now_ns < silence.since_ns + 2 * lease_ns  # The agent has been decided by then.
+        if interval_ns is None or (silence := self._silences.get(key)) is None:
+            return False
+        # A short TTL ends before its agent is reported. That is worth a wait for the last instance.
+        outage_ns = silence.since_ns + min(interval_ns, silence.lease_ns)
+        reported_ns = outage_ns + int(OVERDUE_SHARE * lease_ns) + _DELIVERY_NS
+        return now_ns < reported_ns and self._is_all_silent(key[0])
+
     # Calls from the node
 
     def applied(self, applied: Applied) -> None:
         """Process the reports of a log entry, and forget the sessions that it moved or ended."""
         for report in applied.silences:
             if report.stage == "heard":
+                if _machine_of(report.subject):
+                    until_ns = self._clock() + report.ttl_ms * 1_000_000
+                    self._returned_until_ns[report.subject] = until_ns
                 self._end(report.subject)
             else:
                 self._learn(report)
@@ -222,6 +275,9 @@ class EvictionPause:
         if now_ns - self._swept_ns >= _SECOND_NS:
             self._swept_ns = now_ns
             self._all_silent.clear()
+            self._returned_until_ns = {
+                agent: at_ns for agent, at_ns in self._returned_until_ns.items() if at_ns > now_ns
+            }
             for subject in list(self._obsolete(now_ns)):
                 self._end(subject)
 
@@ -234,7 +290,7 @@ class EvictionPause:
     def _obsolete(self, now_ns: int) -> Iterator[Subject]:
         find = self._catalog().checks.find
         for subject, silence in self._silences.items():
-            is_removed = not isinstance(subject, str) and find(subject[:2], "", subject[3]) is None
+            is_removed = not isinstance(subject, str) and find(subject[:2], *subject[2:]) is None
             if is_removed or now_ns >= silence.limit_ns + RECOVERY_NS:
                 yield subject
 
@@ -242,36 +298,44 @@ class EvictionPause:
 
     def _count_together(self, silence: _Silence) -> int:
         """Count the providers that fell silent with this one, up to ``TOGETHER_MIN``."""
-        own, others = 0, set[str]()
-        for owner, count in self._owners_within_lease(silence):
-            if owner == silence.owner:
-                own += count
-            else:
-                others.add(owner)
-            if own + len(others) >= TOGETHER_MIN:
-                return TOGETHER_MIN
-        return own + len(others)
+        own, tenant = silence.provider, tenant_of(silence.owner)
+        counted, others = {own.name}, set[str]()
+        for owner, providers in self._owners_within_lease(silence):
+            party = owner if tenant_of(owner) == tenant else tenant_of(owner)
+            for provider in providers:
+                if party in others:
+                    break
+                if provider.name not in counted and not provider.fails_with(own):
+                    counted.add(provider.name)
+                    if len(counted) >= TOGETHER_MIN:
+                        return TOGETHER_MIN
+                    if owner != silence.owner:
+                        others.add(party)
+        return len(counted)
 
-    def _owners_within_lease(self, silence: _Silence) -> Iterator[tuple[str, int]]:
+    def _owners_within_lease(self, silence: _Silence) -> Iterator[tuple[str, Iterable[_Provider]]]:
         for second, owners in self._by_second.items():
             if abs(second - silence.since_ns // _SECOND_NS) <= 1 + silence.lease_ns // _SECOND_NS:
                 yield from owners.items()
         for evicted in self._evicted:
             if abs(evicted.since_ns - silence.since_ns) < min(evicted.lease_ns, silence.lease_ns):
-                yield evicted.owner, 1
+                yield evicted.owner, [evicted.provider]
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
         return 100 * len(self._by_service[service]) > EVICTIONS_PERCENT * size
 
     def _is_all_silent(self, service: ServiceName) -> bool:
-        silent = self._by_service[service]
+        silent = self._by_service.get(service, ())
         if service not in self._all_silent and all(
             record.instance.id in silent or not is_pickable(record)
             for record in self._catalog().records(service)
         ):
             self._all_silent.add(service)
         return service in self._all_silent
+
+    def _is_paused_agent(self, subject: Subject) -> bool:
+        return is_paused_agent(agent_session(self._catalog().checks.of_node(_machine_of(subject))))
 
     # Bookkeeping
 
@@ -281,6 +345,8 @@ class EvictionPause:
         if isinstance(subject, str):
             session = catalog.sessions.find(subject)
             records = [] if session is None else catalog.held(session)
+        elif machine := _machine_of(subject):
+            records = list(map(catalog.services.record, catalog.nodes.each_on(machine)))
         else:
             record = (catalog.service(subject[0]) or {}).get(subject[1])
             records = [] if record is None else [record]
@@ -303,14 +369,22 @@ class EvictionPause:
             self._count(silence, 1)
 
     def _begin(self, report: ReportSilence) -> _Silence | None:
+        catalog, machine = self._catalog(), _machine_of(report.subject)
         instances = self._instances_of(report.subject)
-        if not instances:
+        if machine:
+            share, host = catalog.owners.owned.get((NODE, machine)), ""
+        elif instances:
+            first = catalog.services.record(instances[0]).instance
+            share, machine, host = catalog.owners.owned.get(instances[0]), first.node, first.host
+        else:
             return None
-        share = self._catalog().owners.owned.get(instances[0])
+        provider = _Provider(report.subject, host, has_agent=False)
+        if (session := agent_session(catalog.checks.of_node(machine))) is not None:
+            provider = _Provider(_agent_key(machine), session.check.registered_from, has_agent=True)
         now_ns, lease_ns = self._clock(), report.ttl_ms * 1_000_000
         since_ns = now_ns - report.silent_ms * 1_000_000
         limit_ns, owner = since_ns + lease_ns + PAUSE_NS, share.owner if share else ""
-        silence = _Silence(report, now_ns, since_ns, lease_ns, limit_ns, owner, instances)
+        silence = _Silence(report, now_ns, since_ns, lease_ns, limit_ns, owner, provider, instances)
         self._silences[report.subject] = silence
         self._count(silence, 1)
         return silence
@@ -320,7 +394,11 @@ class EvictionPause:
             self._count(silence, -1)
 
     def _count(self, silence: _Silence, sign: int) -> None:
-        _add(self._by_second, silence.since_ns // _SECOND_NS, silence.owner, sign)
+        second = silence.since_ns // _SECOND_NS
+        owners = self._by_second.setdefault(second, {})
+        _add(owners, silence.owner, silence.provider, sign)
+        if not owners:
+            del self._by_second[second]
         for service, instance_id in silence.instances:
             _add(self._by_service, service, instance_id, sign)
         self.instances_kept += sign * silence.is_kept * len(silence.instances)
@@ -331,6 +409,16 @@ class EvictionPause:
         self._reports.append(report)
 
 
+def _agent_key(machine: NodeName) -> CheckKey:
+    """Return the key of the check that is the session of a machine's agent."""
+    return "", "", machine, ALIVE
+
+
+def _machine_of(subject: Subject) -> NodeName:
+    """Return the machine if a subject is the session of an agent, and otherwise ""."""
+    return subject[2] if not isinstance(subject, str) and subject[3] == ALIVE else ""
+
+
 def _all_reported_ns(silence: _Silence, interval_ns: int) -> int:
     """Return the time by which all providers with the same lease and outage have been reported."""
     # The outage began before this provider's next renewal was due.
@@ -339,7 +427,7 @@ def _all_reported_ns(silence: _Silence, interval_ns: int) -> int:
     return reported_ns + _DELIVERY_NS if reported_ns > silence.since_ns + silence.lease_ns else 0
 
 
-def _add(counters: dict[_K, Counter[str]], key: _K, name: str, amount: int) -> None:
+def _add(counters: dict[_K, Counter[_V]], key: _K, name: _V, amount: int) -> None:
     """Add to a count, and remove the counts and counters that become empty."""
     counter = counters.setdefault(key, Counter())
     counter[name] += amount
