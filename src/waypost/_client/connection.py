@@ -92,7 +92,7 @@ _HTTP_PORT: Final = (
 )
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset(
-    (wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH, wire.RULE)
+    (wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH, wire.RULE, wire.RULES)
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 

@@ -269,7 +269,7 @@ class LiveView:
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
             since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
-            rule=True,
+            rule=bool(self.service),
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 

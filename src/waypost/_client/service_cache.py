@@ -27,7 +27,7 @@ import msgspec
 
 from waypost._client.os_threads import run_in_thread
 from waypost._protocol.routing import RoutingRule
-from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source
+from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source, resolvable
 
 log = logging.getLogger("waypost.client")
 
@@ -146,6 +146,10 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
 def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:
     """Return ``new``, with the rule of an earlier entry if it has no information of its own."""
     if new.is_rule_known or old is None or old.cluster != new.cluster:
+        return new
+    # A rule belongs to one site, and the service may have spilled over or returned since then.
+    old_sites, new_sites = ({r.site for r in resolvable(each.records)} for each in (old, new))
+    if old_sites and new_sites and old_sites != new_sites:
         return new
     return msgspec.structs.replace(new, rule=old.rule)
 

@@ -150,6 +150,12 @@ RULE: Final = 53
 
 The rule takes effect together with the watch's next snapshot, changes or bookmark.
 """
+RULES: Final = 60
+"""The frame kind that carries routing rules by service name, in a watch of all services.
+
+The rules belong to the services in the watch's next snapshot or changes. Such a service has no rule
+if no frame names it. A nil rule was removed.
+"""
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
@@ -448,7 +454,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The node uses this to detect a ``since`` revision from a part of the log that has been lost.
     """
     rule: bool = False
-    """Whether the node should also send the service's routing rule, in ``RULE`` frames."""
+    """Whether the node should also send routing rules, in ``RULE`` or ``RULES`` frames."""
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -856,6 +862,7 @@ decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
+decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
 decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
 decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode

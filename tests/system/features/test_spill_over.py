@@ -308,7 +308,7 @@ async def test_copying_a_large_site_does_not_stall_the_node(network: SiteNetwork
     assert len(counts) > 10
 
 
-async def test_local_split_applies_only_to_local_instances(network: SiteNetwork) -> None:
+async def test_each_name_has_the_split_of_the_site_that_serves_it(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     await b.features.routing.set_split("orders", {"far": 100})
     client = await network.client(a)
@@ -321,9 +321,9 @@ async def test_local_split_applies_only_to_local_instances(network: SiteNetwork)
         return [[] if rule is None else list(rule.shares) for rule in rules]
 
     await a.features.routing.set_split("orders", {"1": 100})
-    await wait_until(lambda: shares() == [["1"], ["1"], []], "the split applies to the local names")
+    await wait_until(lambda: shares() == [["1"], ["1"], ["far"]], "each site's split applies")
     await a.registry.deregister("orders", "near")
     await a.features.routing.set_split("orders", {"2": 100})
     await wait_until(
-        lambda: shares() == [["2"], [], []], "the split applies only to the local site"
+        lambda: shares() == [["far"], [], ["far"]], "the spill-over follows the remote split"
     )

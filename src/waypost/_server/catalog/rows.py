@@ -81,6 +81,10 @@ class Records:
     def __iter__(self) -> Iterator[Record]:
         return map(unpack, self.rows())
 
+    def services(self) -> Iterator[ServiceName]:
+        """Yield the names of the services."""
+        return map(self._names.__getitem__, self._included)
+
     def rows(self) -> Iterator[Row]:
         """Yield the rows, ordered by service name."""
         for number in sorted(self._included, key=self._names.__getitem__):

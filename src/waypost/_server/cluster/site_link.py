@@ -1,4 +1,4 @@
-"""Replicate the instances of a remote site by connecting to it as a read-only client.
+"""Replicate the instances and routing rules of a remote site, as a read-only client of that site.
 
 Such a connection is called a link. Every node has its own links, so no leader is required. Each
 connection starts with a snapshot, because the token's grants may have changed. The link polls the
@@ -29,13 +29,14 @@ from waypost._client.live_views import HOLD_S
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.routing import RoutingRule, validate_rule
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
-from waypost._server.registry.sites.site import Site, Updates
+from waypost._server.registry.sites.site import Rules, Site, Updates
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, TooStale, WaypostError
-from waypost.model import Query, Record, Revision, validate_instance
+from waypost.model import Query, Record, Revision, ServiceName, validate_instance
 
 log = logging.getLogger("waypost.cluster.sites")
 
@@ -146,6 +147,8 @@ class SiteLink:
         """The time at which the remote node was last known to be up to date when the watch started.
         """
         self._parts: Updates = {}
+        self._rules: dict[ServiceName, RoutingRule | None] = {}
+        """The rules that take effect with the next event of the watch."""
         self._held: Updates = {}
         """The instances that disappeared when the remote site was recreated or restored.
 
@@ -174,7 +177,7 @@ class SiteLink:
     # Channel callbacks
 
     def connected(self, connection: Connection) -> None:
-        self._watch_id, self._parts = 0, {}
+        self._watch_id = 0
         connection.on_event = partial(self._enqueue, connection)
         task = asyncio.create_task(self._follow(connection))
         self._tasks.add(task)
@@ -224,9 +227,9 @@ class SiteLink:
         is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
         if not (self._watch_id or is_older or is_undated):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
-            connection.send_frame(
-                wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))
-            )
+            self._parts, self._rules = {}, {}
+            watch = wire.Watch("", partial=True, rule=True)
+            connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
         # A node on a slow etcd has old data too, but it still accepts writes.
         if status.age_ms > CUT_OFF_MS and not status.writable:
             self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
@@ -304,6 +307,9 @@ class SiteLink:
     async def _take(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
         if watch_id != self._watch_id:
             return
+        if kind == wire.RULES:
+            self._note_rules(wire.decode_rules(body))
+            return
         if kind == wire.SNAPSHOT:
             snapshot = wire.decode_snapshot(body)
             for record in snapshot.records:
@@ -314,14 +320,26 @@ class SiteLink:
             changes, updates = wire.decode_changes(body), Updates()
             for change in changes.changes:
                 self._note(updates, change.record, is_gone=change.kind == "down")
-            await self._update(changes.revision, updates)
+            await self._update(changes.revision, updates, self._take_rules(updates))
         elif kind == wire.BOOKMARK:
-            await self._update(wire.decode_number(body), {})
+            await self._update(wire.decode_number(body), {}, self._take_rules({}))
         elif kind == wire.FAULT:
-            self._watch_id = 0
+            self._watch_id, self._watching = 0, None
             self._set_unready_reason(str(error_of(wire.decode_fault(body))))
         seen = wire.SEEN, watch_id, wire.encode(self.site.revision)
         self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, *seen)
+
+    def _note_rules(self, rules: Rules) -> None:
+        for name, rule in rules.items():
+            try:
+                self._rules[name] = rule and validate_rule(rule)
+            except Invalid as error:
+                log.debug("Skipping an invalid split from site %s: %s", self.site.name, error)
+
+    def _take_rules(self, updates: Updates) -> Rules:
+        """Return the rules for an event. A service in ``updates`` has none unless one was sent."""
+        rules, self._rules = self._rules, {}
+        return dict.fromkeys(updates) | rules
 
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
@@ -338,6 +356,7 @@ class SiteLink:
     async def _replace(self, connection: Connection, revision: Revision) -> None:
         site, cluster = self.site, connection.welcome.cluster
         updates, self._parts = self._parts, {}
+        rules = self._take_rules(updates)
         if why := self._why_duplicate(site, cluster):
             connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
@@ -350,7 +369,7 @@ class SiteLink:
         async for name, service in cooperatively(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():
                 gone.setdefault(name, {})[instance_id] = None
-        await self._update(revision, updates)
+        await self._update(revision, updates, rules)
         site.cluster, self._watching = cluster, connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)
         if site.age_ms <= CUT_OFF_MS:
@@ -358,18 +377,18 @@ class SiteLink:
         if is_first:
             site.notify(())
 
-    async def _update(self, revision: Revision, updates: Updates) -> None:
+    async def _update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
         self._changed_at_s = time.monotonic()
         chunk, count = Updates(), 0
-        for name, rows in updates.items():
+        for name in dict.fromkeys(itertools.chain(updates, rules)):
             if count >= _ROWS_AT_ONCE:
-                self.site.update(self.site.revision, chunk)
+                self.site.update(self.site.revision, chunk, rules)
                 chunk, count = Updates(), 0
                 await asyncio.sleep(0)
-            chunk[name] = rows
+            chunk[name] = rows = updates.get(name, {})
             count += len(rows)
-        self.site.update(revision, chunk)
+        self.site.update(revision, chunk, rules)
 
     async def _drop_held(self) -> None:
         held, self._held = self._held, {}
-        await self._update(self.site.revision, held)
+        await self._update(self.site.revision, held, {})

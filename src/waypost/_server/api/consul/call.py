@@ -22,7 +22,7 @@ from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import Datum, Test, parse
 from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.consul.splits import encode_split
+from waypost._server.api.consul.splits import encode_split, reweighted
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
@@ -317,10 +317,16 @@ class Call:
         async def build() -> list[bytes]:
             entries = [await self._entries(site, name, render, sites) for site in sites]
             chosen = (each if each and test(each) else None for each in chain(*entries))
+            omits_unused = render is CatalogView.health_entries and query.is_set("passing")
             rule = sites[0].reads.catalog.routing(name) if sites and name != OWN_SERVICE else None
+            if len(sites) > 1:
+                location = self.reads.across_sites().locate(name)
+                rule = location.rule
+                chosen = (
+                    reweighted(e, location.weights, omits_unused=omits_unused) for e in chosen
+                )
             if rule is None:
                 return await encode_array(chosen)
-            omits_unused = render is CatalogView.health_entries and query.is_set("passing")
             return await encode_split(rule, chosen, omits_unused=omits_unused)
 
         def version() -> Version:

@@ -5,10 +5,11 @@ same instances as without a split. Many clients ignore weights, so ``?passing`` 
 with a weight of 0. All other queries list them, with their true checks.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import ServiceEntry
@@ -16,7 +17,7 @@ from waypost._server.api.consul.filters import Datum
 from waypost._server.interop.split_meta import NOTE_KEY, note_of
 from waypost._server.registry.reads.split_weights import Candidate, weights_of
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
-from waypost.model import is_pickable, is_resolvable
+from waypost.model import InstanceId, is_pickable, is_resolvable
 
 
 async def encode_split(
@@ -42,6 +43,24 @@ async def encode_split(
     return await json_array(
         _with_weight(each, weight) if weight or not omits_unused else b""
         for each, weight in zip(encoded, weights, strict=True)
+    )
+
+
+def reweighted(
+    entry: Datum | None, weights: Mapping[tuple[str, InstanceId], int], *, omits_unused: bool
+) -> Datum | None:
+    """Return an entry with the weight that it has among sites with different splits."""
+    if not isinstance(entry, ServiceEntry):
+        return entry
+    record = entry.record
+    weight = weights.get((record.site, record.instance.id))
+    if weight is None:
+        return entry
+    if omits_unused and not weight:
+        return None
+    record = replace(record, instance=replace(record.instance, weight=float(weight)))
+    return ServiceEntry(
+        record, msgspec.json.decode(_with_weight(msgspec.json.encode(entry), weight))
     )
 
 

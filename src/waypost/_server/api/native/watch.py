@@ -1,6 +1,6 @@
 """Send watch updates over a native connection, as frames that carry the watch id."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -23,7 +23,7 @@ from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Wa
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
-from waypost.model import validate_service
+from waypost.model import ServiceName, validate_service
 
 SNAPSHOT_PART_BYTES: Final = 1 << 20
 """The size at which a snapshot frame ends, even if it has room for more records.
@@ -31,6 +31,8 @@ SNAPSHOT_PART_BYTES: Final = 1 << 20
 A full frame of very large instances would exceed the frame limit of clients. One service could then
 break every watch of all services, such as a site link or a sync.
 """
+RULES_PER_FRAME: Final = 256
+"""The number of services per ``RULES`` frame. Even the largest rules then fit the frame limit."""
 
 
 class NativeWatch:
@@ -46,6 +48,7 @@ class NativeWatch:
         "_rule",
         "_ruled",
         "_unsent",
+        "_unsent_rules",
         "consumer",
         "grants",
         "reads",
@@ -58,13 +61,13 @@ class NativeWatch:
         connection: FramedConnection,
         watch_id: int,
         reads: ReadView,
-        ruled: str,
+        ruled: str | None,
         catch_up_soon: Callable[[], None],
     ) -> None:
         """Create a watch.
 
-        ``ruled`` is the service whose routing rule the client wants, if any. ``catch_up_soon``
-        schedules the next call of ``send_next_part``.
+        ``ruled`` is the service whose routing rule the client wants, ``ALL`` for every rule, or
+        None. ``catch_up_soon`` schedules the next call of ``send_next_part``.
         """
         self._catch_up_soon = catch_up_soon
         self._connection = connection
@@ -75,6 +78,8 @@ class NativeWatch:
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
         """The snapshot that is being sent, as (revision, remaining row count, row iterator)."""
+        self._unsent_rules: Iterator[ServiceName] | None = None
+        """The services whose rules must precede the rows of that snapshot."""
         self.watcher: Watcher
         self.size = 0
         """The number of bytes that the watch counts toward its client's limit."""
@@ -97,6 +102,7 @@ class NativeWatch:
     def send_snapshot(self, revision: int, records: Records) -> None:
         self._send_rule(revision)
         self._unsent = revision, len(records), records.rows()
+        self._unsent_rules = records.services() if self._ruled == ALL else None
         self.send_next_part()
 
     def send_next_part(self) -> None:
@@ -105,6 +111,9 @@ class NativeWatch:
         No changes are sent until the snapshot is complete.
         """
         if self._unsent is None:
+            return
+        if self._unsent_rules is not None and self._send_rules(self._unsent_rules):
+            self._catch_up_soon()
             return
         revision, left, rows = self._unsent
         part: list[msgspec.Raw] = []
@@ -125,6 +134,11 @@ class NativeWatch:
 
         The encoded batch is cached and shared by all connections.
         """
+        if self._ruled == ALL:
+            # A new service may have had its rule for long, so repeat the rule with every change.
+            names = iter({*batch.rerouted, *(c.record.instance.service for c in batch.changes)})
+            while self._send_rules(names, batch.rerouted):
+                pass
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
@@ -150,6 +164,22 @@ class NativeWatch:
             if rule is not self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(rule and rule.anonymous()))
+
+    def _send_rules(
+        self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
+    ) -> bool:
+        """Send one frame with the rules of the next services. Return True if more may remain."""
+        catalog = self.reads.catalog
+        some = list(islice(names, RULES_PER_FRAME))
+        rules = {name: catalog.routing(name) for name in some if catalog.shows(name)}
+        sent = {
+            name: rule and rule.anonymous()
+            for name, rule in rules.items()
+            if rule or name in rerouted
+        }
+        if sent:
+            self._connection.send(wire.RULES, self._id, wire.encode(sent))
+        return len(some) == RULES_PER_FRAME
 
     def send_weights(self, body: bytes) -> None:
         if not self.is_slow:
@@ -238,10 +268,10 @@ class NativeWatches:
         usage = self._usage = None if principal is None else principal.usage
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
-        ruled = service if watch.rule else ""
-        native = NativeWatch(
-            self._connection, watch_id, reads.across_sites(), ruled, self._catch_up_soon
-        )
+        ruled = service if watch.rule else None
+        # A watch of all services has only local instances, so it needs the local rules.
+        watched = reads if service == ALL else reads.across_sites()
+        native = NativeWatch(self._connection, watch_id, watched, ruled, self._catch_up_soon)
         self._open[watch_id], native.size = native, size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants

@@ -23,7 +23,7 @@ async def list_splits(call: Call) -> Response:
 
 
 async def get_split(call: Call) -> Response:
-    return json_response(split_of(call.service, call.features.routing.get(call.service)))
+    return json_response(split_of(call.service, call.features.routing.followed(call.service)))
 
 
 async def put_split(call: Call, body: SplitBody) -> Response:

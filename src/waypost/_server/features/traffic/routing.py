@@ -28,6 +28,13 @@ class RoutingOperations:
         """Return a service's rule as this node knows it, or raise ``Denied``."""
         return self._registry.visible().catalog.routing(service)
 
+    def followed(self, name: str) -> RoutingRule | None:
+        """Return the rule for a name, which may select a site as in ``orders.b``."""
+        across = self._registry.visible().across_sites()
+        if across.site_names and across.locate(name).service != name:
+            return across.catalog.routing(name)
+        return self.get(name)
+
     async def listed(self, service: str = "") -> SplitList:
         """Return the split of a service, or all visible splits if the name is empty."""
         self._node.admit("list")

@@ -2,10 +2,12 @@
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import chain
 from typing import Final
 from zlib import crc32
 
 from waypost._protocol.problems import NodeProblem
+from waypost._server.catalog.rows import pack
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.response_cache import ResponseCache
@@ -87,13 +89,15 @@ class Sites:
             listener(names)
 
     def checksum(self, name: ServiceName) -> int:
-        """Return a checksum of a service's instances, for comparing data between nodes."""
+        """Return a checksum of a service's instances and rule, for comparing data between nodes."""
         found = self.find(name)
         catalogs = [site.catalog for site in found.sites]
         if found.includes_here:
             catalogs.append(self._node.catalog)
         services = filter(None, (each.services.by_name.get(found.service) for each in catalogs))
-        return sum(crc32(row) for each in services for row in each.rows.values())
+        rules = filter(None, (each.routing(found.service) for each in catalogs))
+        rows = (row for each in services for row in each.rows.values())
+        return sum(map(crc32, chain(rows, map(pack, rules))))
 
     def _problems(self) -> list[NodeProblem]:
         down = (site for site in self.others.values() if site.unready_reason)

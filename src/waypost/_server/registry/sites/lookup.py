@@ -1,9 +1,9 @@
 """Resolve a service name to instances at one or more sites.
 
-``orders`` resolves to the local instances. If none of them can receive traffic, the lookup falls
-back ("spills over") to the remote sites with the healthiest instances (see ``_rank``). All equally
-ranked sites are included, so a call that fails at one site can be retried at another. ``orders.b``
-resolves to the instances at site b, unless a service has that exact name.
+``orders`` resolves to the local instances. If remote sites have better ones (see ``site_choice``),
+the lookup falls back ("spills over") to the best sites. All equally ranked sites are included, so a
+call that fails at one site can be retried at another. ``orders.b`` resolves to the instances at
+site b, unless a service has that exact name.
 
 Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
@@ -14,22 +14,30 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.sites.site import Site
+from waypost._server.registry.sites.site_choice import (
+    BEST,
+    Weights,
+    is_same_split,
+    rank_of,
+    weights_across,
+)
 from waypost.model import (
     AS_OF_KEY,
     AT_SITE,
+    InstanceId,
+    Record,
     ServiceName,
     dotted_name,
-    is_pickable,
     is_resolvable,
     written_name,
 )
 
-_PICKABLE, _SUSPECT, _LAST_KNOWN, _UNUSABLE, _ABSENT = range(5)
 _SERVED_MAX: Final = 10_000
 """The limit for ``Lookups._served``, which keeps it below a few MiB."""
 
@@ -47,6 +55,10 @@ class Lookup(msgspec.Struct, frozen=True):
     """True if the result contains only local data and is unaffected by remote sites."""
     version: int
     """A counter that increases with each change. Values from different nodes are not comparable."""
+    rule: RoutingRule | None = None
+    """The rule that applies to ``instances``."""
+    weights: Weights = {}
+    """The weights that ``instances`` have instead of their own, because the sites' rules differ."""
 
 
 class Lookups:
@@ -122,20 +134,27 @@ class Lookups:
             self._cache.pop(name, None)
 
     def _find(self, name: ServiceName) -> Lookup:
-        local = self._here().services.by_name
-        here = local.get(name)
+        local = self._here()
+        here = local.services.by_name.get(name)
         sites = [site for site in self.sites.values() if site.catalog.service(name)]
         if not here and not sites:
             service, site_name = _split(name)
             if service and site_name == self._own_name:
-                return Lookup(service, local.get(service), (), True, False, self.version)
+                own = local.services.by_name.get(service)
+                # Without instances, the name is visible to clients that cannot see the service.
+                rule = local.routing(service) if own else None
+                return Lookup(service, own, (), True, False, self.version, rule)
             if service and (site := self.sites.get(site_name)):
-                there = _merged(service, None, [site], [site])
-                return Lookup(service, there, [site], False, False, self.version)
-        best = _spills_to(name, here, sites) if sites else []
+                there = _merged(service, None, [site], [site], {})
+                rule = site.catalog.routing(service)
+                return Lookup(service, there, [site], False, False, self.version, rule)
+        best = _spills_to(name, local, sites) if sites else []
         chosen = [site for site in sites if site in best or site.name in self._always]
-        instances = _merged(name, here, sites, chosen) if chosen else here
-        return Lookup(name, instances, chosen, True, not chosen, self.version)
+        if not chosen:
+            return Lookup(name, here, chosen, True, True, self.version, local.routing(name))
+        rule, weights = _split_of(name, local, chosen, is_spilled=bool(best))
+        instances = _merged(name, here, sites, chosen, weights)
+        return Lookup(name, instances, chosen, True, False, self.version, rule, weights)
 
 
 def _split(name: ServiceName) -> tuple[ServiceName, str]:
@@ -151,31 +170,50 @@ def names_at(service: ServiceName, site: str) -> set[ServiceName]:
     return {*dotted, service + AT_SITE + site}
 
 
-def _spills_to(name: ServiceName, here: ServiceEntry | None, sites: list[Site]) -> list[Site]:
-    own = _rank(here, is_current=True)
-    if own == _PICKABLE:
+def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site]:
+    own = rank_of(here.records(name), here.routing(name), is_current=True)
+    if own == BEST:
         return []
     ranks = {
-        site: _rank(site.catalog.services.by_name[name], is_current=not site.unready_reason)
+        site: rank_of(
+            site.catalog.records(name),
+            site.catalog.routing(name),
+            is_current=not site.unready_reason,
+        )
         for site in sites
     }
     best = min(ranks.values())
     return [site for site in sites if ranks[site] == best < own]
 
 
-def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
-    """Return the failover rank of a service, based on its healthiest instance. Lower is better."""
-    if service is None:
-        return _ABSENT
-    if any(map(is_pickable, map(unpack, service.rows.values()))):
-        return _PICKABLE if is_current else _LAST_KNOWN
-    if any(map(is_resolvable, service.values())):
-        return _SUSPECT if is_current else _LAST_KNOWN
-    return _UNUSABLE
+def _split_of(
+    name: ServiceName, here: Catalog, chosen: list[Site], *, is_spilled: bool
+) -> tuple[RoutingRule | None, Weights]:
+    """Return the rule and the weights with which each site's instances follow their own split."""
+    serving = [*([] if is_spilled else [here]), *(site.catalog for site in chosen)]
+    rule, weights = serving[0].routing(name), dict[tuple[str, InstanceId], int]()
+    if not all(is_same_split(rule, each.routing(name)) for each in serving):
+        rule = None
+        weights |= weights_across((list(c.records(name)), c.routing(name)) for c in serving)
+    if is_spilled and not is_same_split(rule, here.routing(name)):
+        # Under another rule, a local version that must not be called could receive calls.
+        weights |= {("", each.instance.id): 0 for each in filter(is_resolvable, here.records(name))}
+    return rule, weights
+
+
+def _reweighted(record: Record, weights: Weights) -> Record:
+    weight = weights.get((record.site, record.instance.id))
+    if weight is None:
+        return record
+    return replace(record, instance=replace(record.instance, weight=float(weight)))
 
 
 def _merged(
-    name: ServiceName, here: ServiceEntry | None, sites: list[Site], chosen: list[Site]
+    name: ServiceName,
+    here: ServiceEntry | None,
+    sites: list[Site],
+    chosen: list[Site],
+    weights: Weights,
 ) -> ServiceEntry | None:
     """Merge the instances of the chosen sites, appending ``@SITE`` to duplicate ids.
 
@@ -185,6 +223,8 @@ def _merged(
     """
     merged = ServiceEntry(name) if here is None else here.copy()
     taken = set(merged)
+    if weights:
+        merged.rows = {key: pack(_reweighted(each, weights)) for key, each in merged.items()}
     for site in sites:
         there = site.catalog.services.by_name.get(name)
         as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.unready_reason else {}
@@ -195,8 +235,8 @@ def _merged(
             taken.add(free_id)
             if site not in chosen:
                 continue
-            if as_of or free_id != own_id:
-                record = unpack(row)
+            if as_of or weights or free_id != own_id:
+                record = _reweighted(unpack(row), weights)
                 instance = replace(record.instance, id=free_id, meta=record.instance.meta | as_of)
                 merged.rows[free_id] = pack(replace(record, instance=instance))
             else:

@@ -46,14 +46,8 @@ class MergedCatalog:
         return self._lookups.find(name).instances
 
     def routing(self, name: ServiceName) -> RoutingRule | None:
-        """Return the local rule, or None for a name such as ``orders.b`` that selects another site.
-
-        The local rule also applies while the service has failed over. Rules are never copied.
-        """
-        found = self._lookups.find(name)
-        # A qualified name without instances may be visible to a client that cannot see the service.
-        is_local = found.includes_here and (found.instances or found.service == name)
-        return self._here().routing(found.service) if is_local else None
+        """Return the rule of the site that serves a name's calls."""
+        return self._lookups.find(name).rule
 
     def service_names(self) -> list[ServiceName]:
         elsewhere = (site.catalog.services.by_name for site in self._lookups.sites.values())

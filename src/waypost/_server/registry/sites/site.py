@@ -1,19 +1,20 @@
-"""A read-only replica of a remote site's instances.
+"""A read-only replica of a remote site's instances and routing rules.
 
 ``cluster/site_link.py`` keeps the replica up to date. The replica is an ordinary catalog without
 checks, keys or history, so the APIs can use the same code for local and remote sites.
 
-Invariants: Every record is tagged with the site's name. The replica's revision never decreases.
-That revision equals the remote site's revision, unless the remote site has lost its data or has
-changed this node's permissions.
+Invariants: Every record is tagged with the site's name. Only services with instances have rules.
+The replica's revision never decreases. That revision equals the remote site's revision, unless the
+remote site has lost its data or has changed this node's permissions.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.wire import SiteStatus
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.rows import Row, pack
@@ -28,6 +29,8 @@ from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, Se
 
 Updates = dict[ServiceName, dict[InstanceId, Row | None]]
 """New rows by service and instance id. None removes the instance."""
+Rules = Mapping[ServiceName, RoutingRule | None]
+"""New routing rules by service. None removes the rule."""
 _NOBODY: Final = Author()
 AWAIT_S: Final = 3_600
 """How long after its start a node returns errors for plain names because a site is missing.
@@ -109,18 +112,44 @@ class Site:
         instance = replace(record.instance, meta=record.instance.meta | {SITE_KEY: self.name})
         return pack(replace(record, instance=instance, session=""))
 
-    def update(self, revision: Revision, updates: Updates) -> None:
-        """Apply the site's changes up to ``revision``, and notify the local watchers."""
+    def update(self, revision: Revision, updates: Updates, rules: Rules) -> None:
+        """Apply the site's changes up to ``revision``, and notify the local watchers.
+
+        A service in ``updates`` keeps its rule unless ``rules`` has an entry for it.
+        """
         catalog, self.revision = self.catalog, revision
         entry = EntryChanges(max(revision, catalog.revision + 1))
+        rerouted: list[ServiceName] = []
         for name, rows in updates.items():
             self._update_service(name, rows, entry)
-        catalog.revision = entry.revision if entry.changes else max(revision, catalog.revision, 1)
-        if changed := entry.services():
+            if self._update_rule(name, rules.get(name, catalog.routing(name)), entry.revision):
+                rerouted.append(name)
+        changed = {*entry.services(), *rerouted}
+        catalog.revision = entry.revision if changed else max(revision, catalog.revision, 1)
+        if changed:
             catalog.history.begin_after(entry.revision, 0)
             self.responses.forget(changed)
-            self.watches.publish(entry)
+            self.watches.publish(entry, rerouted)
             self.notify(changed)
+
+    def _update_rule(self, name: ServiceName, rule: RoutingRule | None, revision: Revision) -> bool:
+        """Store a service's rule, and return True if the rule has changed."""
+        rules, service = self.catalog.routing_rules, self.catalog.services.by_name.get(name)
+        if service is None:
+            rules.pop(name, None)
+            return False
+        # Calls to another site are not reported, so they cannot help its rollout. As an ordinary
+        # split, the rule lets consumers avoid a version that fails.
+        if rule is not None and rule.rollout is not None and rule.rollout.is_active:
+            rule = replace(rule, rollout=None)
+        if rule == rules.get(name):
+            return False
+        if rule is None:
+            del rules[name]
+        else:
+            rules[name] = rule
+        service.revision = revision
+        return True
 
     def _update_service(
         self, name: ServiceName, rows: dict[InstanceId, Row | None], entry: EntryChanges

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.wire import Resolve, Services, ServiceSummary
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -58,6 +59,10 @@ class Location(Protocol):
     def service(self) -> ServiceName: ...
     @property
     def instances(self) -> Mapping[InstanceId, Record] | None: ...
+    @property
+    def rule(self) -> RoutingRule | None: ...
+    @property
+    def weights(self) -> Mapping[tuple[str, InstanceId], int]: ...
     @property
     def sites(self) -> Sequence[RemoteSite]: ...
     @property

@@ -1,0 +1,219 @@
+"""Calls to another site follow the split of that site."""
+
+import asyncio
+from collections import Counter
+
+import grpc
+import pytest
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+
+import waypost
+from tests.support.nodes import LocalServer
+from tests.support.secured import administer, allow, connection_string_for
+from tests.support.sites import SiteNetwork, ids
+from tests.support.waiting import wait_until
+from tests.unit.server.api.consul.blocking import index_of
+from tests.unit.server.registry.sites.test_apis import hosts
+from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
+from waypost._server.api.native import watch
+from waypost._server.api.xds.resources import EDS
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.cluster import site_link
+from waypost._server.registry.writes.errors import unwrap
+from waypost.model import Attachment, Instance
+
+REMOTE = (
+    "/v1/health/service/orders?passing&dc=b",
+    "/v1/health/service/orders.b?passing",
+    "orders.service.b.waypost",
+)
+SPILLING = ("/v1/health/service/orders?passing", "orders.service.waypost")
+
+
+async def add(site: LocalServer, **versions: int) -> None:
+    """Register one instance for each version, whose id and host end with the given number."""
+    for version, number in versions.items():
+        await site.register("orders", str(number), host=f"127.0.0.{number}", version=version)
+
+
+async def split(site: LocalServer, **shares: float) -> None:
+    await site.features.routing.set_split("orders", shares)
+
+
+async def roll_out(site: LocalServer, state: RolloutState, **shares: float) -> None:
+    rollout = Rollout("new", {"old": 100.0}, (5.0, 100.0), 3_600_000, state=state)
+    await site.features.routing.write("orders", RoutingRule(shares, rollout=rollout))
+
+
+async def catch_up(site: LocalServer) -> None:
+    for name in site.registry.unfiltered.site_names[1:]:
+        await site.registry.unfiltered.at_site(name).barrier()
+
+
+async def watched(client: waypost.Registry, name: str) -> waypost.Service:
+    service = client.service(name, "weighted")
+    await service.ready()
+    return service
+
+
+def picks(service: waypost.Service, count: int = 200) -> Counter[str]:
+    return Counter(service.pick().id for _ in range(count))
+
+
+async def test_every_api_follows_the_split_of_the_other_site(network: SiteNetwork) -> None:
+    b = await network.site("b")
+    await split(b, old=100, new=0)
+    link = await network.relay(b)
+    a = await network.site("a", b=link.address)
+    await split(a, old=0, new=100)
+    await add(b, old=1, new=2)
+    await catch_up(a)
+    client = await network.client(a)
+    services = [await watched(client, name) for name in ("orders", "orders.b")]
+
+    async def expect(number: str) -> None:
+        await wait_until(lambda: all(set(picks(s)) == {number} for s in services), "the picks")
+        for name in (*REMOTE, *SPILLING):
+            assert await hosts(a, name) == number, name
+        for name in ("orders", "orders.b"):
+            listed = await a.request(f"/nacos/v1/ns/instance/list?serviceName={name}")
+            assert [h["ip"][-1] for h in listed.json()["hosts"] if h["weight"]] == [number]
+
+    await expect("1")
+    await split(b, old=0, new=100)
+    await expect("2")
+    await split(b, old=100)
+    await expect("1")
+    link.cut()
+    await wait_until(lambda: a.registry.status().sites[0].unready_reason, "the link is down")
+    await expect("1")
+    assert (await a.request("/api/v1/splits/orders.b")).json()["shares"] == {"old": 100}
+    assert (await a.request("/api/v1/splits/orders")).json()["shares"] == {"old": 0, "new": 100}
+
+
+@pytest.mark.parametrize("query", ["orders?passing", "orders?passing&dc=b"])
+async def test_remote_split_wakes_a_blocking_query(network: SiteNetwork, query: str) -> None:
+    b = await network.site("b")
+    await add(b, old=1, new=2)
+    await split(b, old=100)
+    a = await network.site("a", b=b.native_address)
+    path = f"/v1/health/service/{query}"
+    blocked = asyncio.create_task(hosts(a, f"{path}&index={await index_of(a, path)}"))
+
+    await b.features.routing.clear("orders")
+
+    assert await blocked == "12"
+
+
+async def test_remote_split_is_pushed_to_xds_clients(network: SiteNetwork) -> None:
+    b = await network.site("b")
+    await add(b, old=1, new=2)
+    a = await network.site("a", xds=True, b=b.native_address)
+    request = DiscoveryRequest(type_url=EDS, resource_names=["orders.b"])
+    async with grpc.aio.insecure_channel(a.addresses["xds"]) as channel:
+        call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
+
+        async def read() -> list[str]:
+            await call.write(request.SerializeToString())
+            response = DiscoveryResponse.FromString(await call.read())
+            request.version_info, request.response_nonce = response.version_info, response.nonce
+            groups = ClusterLoadAssignment.FromString(response.resources[0].value).endpoints
+            first = (each for group in groups if not group.priority for each in group.lb_endpoints)
+            return sorted(each.endpoint.address.socket_address.address for each in first)
+
+        assert await read() == ["127.0.0.1", "127.0.0.2"]
+        await split(b, new=100)
+        assert await read() == ["127.0.0.2"]
+
+
+async def test_each_site_keeps_its_own_split_in_a_spill_over(network: SiteNetwork) -> None:
+    b, c = await network.site("b"), await network.site("c")
+    await add(b, old=1, new=2)
+    await add(c, old=3, new=4)
+    await split(b, old=90, new=10)
+    await split(c, new=100)
+    a = await network.site("a", b=b.native_address, c=c.native_address)
+
+    service = await watched(await network.client(a), "orders")
+
+    counts = picks(service, 2_000)
+    assert counts.keys() == {"1", "2", "4"}
+    assert counts["2"] / (counts["1"] + counts["2"]) == pytest.approx(0.1, abs=0.04)
+    for name in SPILLING:
+        assert await hosts(a, name) == "124"
+
+
+async def test_spill_over_avoids_a_rolled_back_version_at_each_site(network: SiteNetwork) -> None:
+    b = await network.site("b")
+    await add(b, new=1)
+    a = await network.site("a", b=b.native_address)
+    await add(a, new=2)
+    await roll_out(a, "rolled_back", old=100, new=0)
+    service = await watched(await network.client(a), "orders")
+    assert set(picks(service)) == {"1"}
+    for name in SPILLING:
+        assert await hosts(a, name) == "1"
+
+    await roll_out(b, "rolled_back", old=100, new=0)
+    await a.registry.deregister("orders", "2")
+    instance = Instance("orders", "3", "127.0.0.3", 80, version="old")
+    done = await a.registry.write([Attach("s", a.node.name, 60_000, 0), Register(instance, "s")])
+    await a.registry.write([Suspect("s", Attachment(unwrap(done.outcomes[0])))])
+
+    await wait_until(lambda: set(picks(service)) == {"3"}, "the local suspect is preferred")
+
+
+async def test_link_copies_many_rules_and_frees_them(
+    network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "RULES_PER_FRAME", 2)
+    b, names = await network.site("b"), ["orders", *"vwxyz"]
+    for name in names:
+        await b.register(name, "one")
+        await b.features.routing.set_split(name, {"old": 100})
+    await roll_out(b, "running", old=95, new=5)
+    a = await network.site("a", b=b.native_address)
+    assert a.registry._sites is not None
+    rules = a.registry._sites.other("b").catalog.routing_rules
+    assert sorted(rules) == names
+    assert (rules["orders"].shares["new"], rules["orders"].rollout) == (5, None)
+
+    await b.registry.deregister("z", "one")
+    await catch_up(a)
+
+    assert sorted(rules) == names[:-1]
+
+
+async def test_copy_follows_a_site_that_lost_its_data(
+    network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    before, after = await network.site("b"), await network.site("b")
+    await add(before, old=1, new=2)
+    await split(before, old=100)
+    await add(after, new=2, newer=3)
+    link = await network.relay(before)
+    copy = (await network.site("a", b=link.address)).registry.unfiltered.at_site("b").catalog
+
+    link.switch(after.native_address)
+
+    await wait_until(lambda: ids(copy.records("orders")) == ["2", "3"], "the copy is replaced")
+    assert copy.routing("orders") is None
+
+
+async def test_copy_outlives_the_token_of_its_link(network: SiteNetwork) -> None:
+    b = await network.site("b", secured=True)
+    admin = await network.client(connection_string_for(b))
+    await admin.register("orders", port=1, id="1")
+    await admin.split("orders", {"": 100})
+    token = await allow(b, "site-a", register=())
+    a = await network.site("a", b=connection_string_for(b, token))
+
+    await administer(b, "rotate", "site-a", sha256=bytes(32), ms=1)
+
+    await wait_until(lambda: a.registry.status().sites[0].unready_reason, "the token is refused")
+    across = a.registry.unfiltered.across_sites().catalog
+    assert ids(across.records("orders")) == ["1"]
+    assert across.routing("orders") is not None
