@@ -239,7 +239,8 @@ class TokenExpired(Unauthenticated):
     """The token or JWT has expired. It was not revoked.
 
     Log in again with a current JWT, or ask an admin to run ``waypost rotate``. The Python client
-    keeps its cached data, and logs in again as soon as its file has a valid token or JWT.
+    keeps its cached data, and logs in again as soon as its file has a valid token or JWT. Every
+    HTTP API and xDS send the code in the header ``X-Waypost-Error``.
     """
 
     code = "token-expired"

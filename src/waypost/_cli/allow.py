@@ -343,5 +343,7 @@ def _print_state(state: AccessState) -> None:
 
 
 def _row(view: IdentityView) -> list[str]:
-    ends = "never" if view.ends_in_ms < 0 else f"in {view.ends_in_ms / 3_600_000:.0f} h"
+    ends = f"in {view.ends_in_ms / 3_600_000:.0f} h"
+    if view.ends_in_ms <= 0:
+        ends = "never" if view.ends_in_ms else "expired"
     return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]

@@ -35,7 +35,15 @@ from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.identities import WARN_OF_END_MS
-from waypost.errors import CutOff, Invalid, Unauthenticated, Unavailable, WaypostError, with_cause
+from waypost.errors import (
+    CutOff,
+    Invalid,
+    TokenExpired,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+    with_cause,
+)
 from waypost.model import Revision
 
 log = logging.getLogger("waypost.client")
@@ -320,6 +328,8 @@ class Channel:
                 self._failover.failed(
                     attempt.address, str(error), is_busy=is_busy, is_refused=is_refused
                 )
+                if isinstance(error, TokenExpired) and not isinstance(self.refusal, TokenExpired):
+                    log.warning(with_cause("Cannot connect to the registry", error))
                 if isinstance(error, Unauthenticated | WrongRegistry):
                     self.refusal = error
                 log.debug("%s: %s", attempt.address, error)

@@ -500,6 +500,12 @@ class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
     sha256: bytes
 
 
+class ReportRefusal(msgspec.Struct, frozen=True, array_like=True, tag=62, gc=False):
+    """Notify all nodes that an identity's expired token was refused. The command returns 0."""
+
+    name: str
+
+
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Enable or disable permission checks for clients. The command returns 0."""
 
@@ -646,6 +652,7 @@ Command = (
     | Expire
     | Sweep
     | ReportSilence
+    | ReportRefusal
     | RegisterChecked
     | CheckCommand
     | ReapCheck

@@ -83,6 +83,17 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the identity may read everything except keys and backups."""
 
 
+class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The times from which a token's deadline is restored if a wrong clock measured a downtime."""
+
+    latest_ms: int
+    """The cluster time at which the token would expire if downtime did not count."""
+    until_wall_ms: int
+    """The Unix time at which the token expires, by the clock before the latest downtime."""
+    began_wall_ms: int
+    """The Unix time at which the token's first downtime began."""
+
+
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The hash of a token that authenticates an identity."""
 
@@ -91,6 +102,12 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cluster time at which the token expires, or 0 if it never expires."""
     is_logged_out: bool = False
     """Whether the holder has ended the token, which then does not count as expired."""
+    downtime: Downtime | None = None
+
+    @property
+    def latest_ms(self) -> int:
+        """The latest value that a correction of the wall clock can give to ``until_ms``."""
+        return self.until_ms if self.downtime is None else self.downtime.latest_ms
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):

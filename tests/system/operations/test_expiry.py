@@ -1,9 +1,13 @@
 """Expiry follows real time across leader changes, restarts, downtime and clock jumps."""
 
+import shutil
 import socket
 import time
 from itertools import chain
 
+import pytest
+
+from tests.support.etcd import EtcdServer
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from tests.system.operations.failures import Lab, restart, set_clock, with_fake_clocks
@@ -79,6 +83,39 @@ def test_token_expires_in_real_time(lab: Lab) -> None:
     restart(*nodes)
     poll_until(lambda: not any(map(left_s, nodes)))
     poll_until(lambda: "CredentialEnding" not in lab.problems(leader))
+
+
+@pytest.mark.parametrize("setup", ["single", "restored", "etcd"])
+def test_token_survives_a_boot_with_a_wrong_clock(lab: Lab, setup: str) -> None:
+    with_fake_clocks(lab)
+    node = lab.secured()
+    if setup == "etcd":
+        etcd = EtcdServer(lab.folder, "etcd")
+        lab.cleanup.callback(etcd.stop)
+        etcd.start()
+        switch = "cluster", "switch", "--engine", "etcd", "--etcd", etcd.endpoint, "--anyway"
+        assert lab.run(node, *switch)[0] == 0
+    _, access = lab.run(node, "allow", "ci", "--expires", "2h")
+    token = parse_connection_string(access.strip()).token
+    backup, secret = str(lab.folder / "backup"), str(lab.folder / "secret")
+    assert lab.run(node, "snapshot", "save", backup)[0] == 0
+    node.kill()
+    if setup == "restored":
+        shutil.rmtree(node.directory)
+        restore = "snapshot", "restore", backup, "--name", node.name, "--secret-file", secret
+        assert lab.run(node, *restore, *lab.socket_of(node))[0] == 0
+    lab.headers = {"Authorization": f"Bearer {token}"}
+
+    set_clock(node, YEAR_S)
+    restart(node)
+    poll_until(lambda: "token-expired" in lab.request(node, "GET", "/api/v1/services").text)
+    set_clock(node, 0)
+    restart(node)
+
+    poll_until(lambda: lab.request(node, "GET", "/api/v1/services").is_success)
+    listed = lab.run(node, "allow", "--list", "--json")[1]["identities"]
+    (left_ms,) = (each["ends_in_ms"] for each in listed if each["name"] == "ci")
+    assert HOUR_S < left_ms / 1000 < 2 * HOUR_S
 
 
 def test_clock_jumps_affect_neither_backups_nor_leases(lab: Lab) -> None:

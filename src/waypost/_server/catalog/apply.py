@@ -47,6 +47,7 @@ from waypost._protocol.commands import (
     RegisterChecked,
     Reopen,
     ReportCheck,
+    ReportRefusal,
     ReportSilence,
     RevokeIdentity,
     RotateSecret,
@@ -60,6 +61,7 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog import (
     checks,
+    downtime,
     draft,
     events,
     leases,
@@ -82,6 +84,7 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     """Apply the log entry at ``index`` to the catalog, and return its outcomes and changes."""
     assert index > catalog.revision, (index, catalog.revision)
     catalog.revision = index
+    before_ms, wall_before_ms = catalog.now_ms, catalog.wall_ms
     if batch.stamp_ms > catalog.now_ms:
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS:
             catalog.origins.expire(index)
@@ -92,6 +95,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
+    if catalog.identities.revision and batch.wall_ms and wall_before_ms:
+        downtime.follow_clock(catalog, before_ms, wall_before_ms)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
@@ -173,6 +178,7 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     DropTrustRule: identity_table.drop_trust_rule,
     LogIn: identity_table.log_in,
     EndLogin: identity_table.end_login,
+    ReportRefusal: identity_table.report_refusal,
     LogOut: identity_table.log_out,
     SetAccess: identity_table.set_access,
     Secure: trust.secure,

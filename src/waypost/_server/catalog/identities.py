@@ -36,6 +36,7 @@ from waypost._protocol.commands import (
     PutIdentity,
     PutTrustRule,
     Refused,
+    ReportRefusal,
     RevokeIdentity,
     SetAccess,
 )
@@ -141,7 +142,12 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
 
 def _ending_by(credential: Credential, end_ms: int) -> Credential:
     """Return a credential that expires at ``end_ms`` at the latest."""
-    return replace(credential, until_ms=min(credential.until_ms or end_ms, end_ms))
+    downtime = credential.downtime
+    return replace(
+        credential,
+        until_ms=min(credential.until_ms or end_ms, end_ms),
+        downtime=downtime and replace(downtime, latest_ms=min(downtime.latest_ms, end_ms)),
+    )
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
@@ -189,9 +195,9 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
 def _retained(
     name: str, expired: list[Credential], limit: int, now_ms: int
 ) -> tuple[Credential, ...]:
-    """Return the ``limit`` latest expired tokens that must still be recognized."""
+    """Return the ``limit`` latest expired tokens, and those that only downtime has expired."""
     recent = [each for each in expired if not each.is_logged_out and now_ms < forget_ms(name, each)]
-    return tuple(recent[-limit:])
+    return (*(each for each in recent[:-limit] if each.latest_ms > now_ms), *recent[-limit:])
 
 
 def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
@@ -222,9 +228,20 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
     for identity in list(table.by_name.values()):
         if rule_name_of(identity.name) == command.name:
             table.put(Identity(identity.name, identity.grants, catalog.next_serial()))
+            # The others keep their grace period, in which an admin can add a changed rule.
+            if not identity.credentials:
+                _end_sessions(catalog, identity.name)
     _drop_idle_workloads(catalog)
     _changed(catalog)
     return 0
+
+
+def _end_sessions(catalog: Catalog, name: str) -> None:
+    """Remove an identity's instances, except the permanent ones."""
+    for service, instance_id in catalog.owners.resources_of(name):
+        record = (catalog.service(service) or {}).get(instance_id)
+        if record is not None and record.session:
+            detach(catalog, Detach(record.session))
 
 
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
@@ -302,6 +319,11 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     return 0
 
 
+def report_refusal(catalog: Catalog, command: ReportRefusal) -> Outcome:
+    catalog.applied.refusals.append(command.name)
+    return 0
+
+
 def _drop_idle_workloads(catalog: Catalog) -> bool:
     """Delete the workloads that have no token left and own nothing. Return True if there were any.
 
@@ -359,7 +381,7 @@ def _changed(catalog: Catalog) -> None:
 def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -> Refused | None:
     """Return a refusal if a token exists, unless it is an expired token of ``expired_of``."""
     table = catalog.identities
-    owner = table.by_token_hash.get(sha256) or table.by_expired_hash.get(sha256)
+    owner = table.owner_of(sha256)
     if owner is None or table.by_expired_hash.get(sha256) == expired_of:
         return None
     return Refused(

@@ -69,6 +69,8 @@ class Applied(msgspec.Struct):
     """The ids of the client sessions that this entry opened, reattached or ended."""
     silences: list[ReportSilence] = []
     """The reports about silent providers, except those that were out of date."""
+    refusals: list[str] = []
+    """The identities that have presented an expired token to a node."""
     evicted: list[tuple[Record, str]] = []
     """The instances that were removed because their leases expired, each with its owner's name."""
     withdrawn: list[InstanceKey] = []

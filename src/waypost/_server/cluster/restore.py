@@ -105,7 +105,7 @@ def restore(
     if revoke_all:
         identities.rules.clear()
         for identity in list(identities.by_name.values()):
-            identities.put(msgspec.structs.replace(identity, credentials=()))
+            identities.put(msgspec.structs.replace(identity, credentials=(), expired=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if making.exists():
         shutil.rmtree(making)  # Remove the leftovers of an interrupted restore.

@@ -6,9 +6,10 @@ from hypothesis import strategies as st
 
 from waypost._protocol.commands import LogBatch
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.downtime import RECORD_EVERY_MS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.writes.cluster_time import RECORD_EVERY_MS, ClusterClock, ClusterTime
+from waypost._server.registry.writes.cluster_time import ClusterClock, ClusterTime
 
 MS = 1_000_000
 

@@ -176,7 +176,7 @@ class NacosApi(HttpApi[_Route]):
         given = await read_parameters(request, is_authenticated=False)
         if self.path_of(request) in _LOGINS:
             token_hash = sha256_of(given.password)
-            is_right = self._node.catalog.identities.by_token_hash.get(token_hash) == given.username
+            is_right = self._node.catalog.identities.owner_of(token_hash) == given.username
             return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
         token = given.access_token or request.headers.get("accesstoken")
         if is_login_token(bearer := sent_token(request.headers)):

@@ -47,13 +47,16 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
     """Verify a login token and return the hash of the access token that it was issued for.
 
     Also return the login token's expiry time in Unix milliseconds. If the login token is invalid or
-    has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``.
+    has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``. The hash of an expired access token is returned
+    at any time, so that the client is refused for the right reason.
     """
     if found := _FORM.fullmatch(token):
         payload, name, ends_s, signature = found.groups()
         identity = node.catalog.identities.by_name.get(unquote(name))
-        if identity is not None and (ends_ms := int(ends_s) * 1000) > node.wall_ms():
-            for key, credential in itertools.product(_keys(node), identity.credentials):
+        if identity is not None:
+            ends_ms = int(ends_s) * 1000
+            valid = identity.credentials if ends_ms > node.wall_ms() else ()
+            for key, credential in itertools.product(_keys(node), valid + identity.expired):
                 if hmac.compare_digest(signature, _signature(key, credential.sha256, payload)):
                     return credential.sha256, ends_ms
     return UNKNOWN_TOKEN_HASH, 0

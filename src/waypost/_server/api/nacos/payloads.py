@@ -19,7 +19,7 @@ from waypost._server.interop import protobuf
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
 from waypost._server.interop.protobuf import FieldValues
-from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import Denied, Invalid, TokenExpired, Unauthenticated, Unavailable, WaypostError
 
 _METADATA, _BODY = 2, 3
 _TYPE, _HEADERS = 3, 7
@@ -285,6 +285,8 @@ def success(request: type[Message], **fields: object) -> bytes:
 
 def message_of(error: WaypostError) -> str:
     """Return an error's message, with login instructions that apply to Nacos clients."""
+    if isinstance(error, TokenExpired):
+        return error.message
     if isinstance(error, Unauthenticated) or NEEDS_TOKEN in error.message:
         return (
             "The accessToken is missing, invalid or expired. Log in with an identity name as the "
@@ -302,4 +304,6 @@ def failure(request: type[Message], error: WaypostError) -> bytes:
     code = next(_ERROR_CODES[kind] for kind in type(error).__mro__ if kind in _ERROR_CODES)
     expected = None if isinstance(error, NotSetUp) else _RESPONSES.get(request)
     body = {"resultCode": 500, "errorCode": code, "success": False, "message": message_of(error)}
+    if isinstance(error, TokenExpired):
+        body["waypostError"] = error.code
     return payload_of(expected or "ErrorResponse", body)

@@ -53,6 +53,7 @@ from waypost.errors import (
     Overloaded,
     ProtocolViolation,
     Rejected,
+    TokenExpired,
     Unauthenticated,
     Unavailable,
     WaypostError,
@@ -224,6 +225,8 @@ class RequestHandler:
                 principal.require([Detach(self.session.id)])
             self._watches.reconsider(principal, self._reads)
         except WaypostError as error:
+            if isinstance(error, TokenExpired):
+                self.session.keep_lease()
             self._connection.hang_up(error)
 
     def _update_views(self) -> None:

@@ -20,6 +20,7 @@ class ConnectionSession:
     __slots__ = (
         "_connection",
         "_handler",
+        "_keeps_lease",
         "_node",
         "_registry",
         "attaching",
@@ -36,6 +37,7 @@ class ConnectionSession:
         self._node = node
         self._registry = registry
         self._handler = handler
+        self._keeps_lease = False
         self.principal: Principal | None = None
         self.id = ""
         """The id under which the catalog stores the session, or "" if it is not attached."""
@@ -101,7 +103,7 @@ class ConnectionSession:
             )
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:
-                node.disconnected(self, attach.session)
+                self.disconnected()
         holds = self._registry.holdings(attach.session)
         connection.send(
             wire.OUTCOMES, request_id, wire.encode(wire.Attached(revision, outcomes, holds))
@@ -129,9 +131,15 @@ class ConnectionSession:
         if self.id == session:
             self.id = ""
 
+    def keep_lease(self) -> None:
+        """Treat the client as silent when the connection ends, because this node is closing it."""
+        self._keeps_lease = True
+
     def disconnected(self) -> None:
         """Start the grace period, unless the session has ended or moved to another node."""
-        if self.id and self._node.owned(self.id) is not None:
+        if self._keeps_lease:
+            self._node.sessions.dismissed(self, self.id)
+        elif self.id and self._node.owned(self.id) is not None:
             self._node.disconnected(self, self.id)
 
     # The methods of ``SessionConnection``, through which the node manages the lease

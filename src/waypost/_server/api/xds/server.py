@@ -19,6 +19,7 @@ from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
+from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.delta import DeltaStream
@@ -39,7 +40,15 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
-from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import (
+    Denied,
+    Invalid,
+    Overloaded,
+    TokenExpired,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+)
 from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
@@ -275,6 +284,8 @@ class _StreamHandler:
                     writing.cancel()
         except* WaypostError as errors:
             status = _status_of(errors.exceptions[0])
+            if isinstance(errors.exceptions[0], TokenExpired):
+                self._context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
         except* grpc.aio.InternalError:
             is_gone = True  # A write failed, because the client has disconnected.
         finally:

@@ -18,6 +18,7 @@ from waypost._protocol.commands import (
     ReapCheck,
     Refused,
     ReportCheck,
+    ReportRefusal,
     ReportSilence,
     RevokeIdentity,
     SetAccess,
@@ -36,6 +37,7 @@ _INTERNAL_COMMANDS: Final = frozenset(
         Expire,
         Sweep,
         ReportSilence,
+        ReportRefusal,
         ReapCheck,
         ReportCheck,
         LogIn,
@@ -122,6 +124,10 @@ class IdentityTable:
                 del self.by_expired_hash[credential.sha256]
             self._count(before, -1)
 
+    def owner_of(self, sha256: bytes) -> str | None:
+        """Return the identity of a valid or expired token, or None if the token is unknown."""
+        return self.by_token_hash.get(sha256) or self.by_expired_hash.get(sha256)
+
     def _count(self, identity: Identity, sign: int) -> None:
         if rule := rule_name_of(identity.name):
             self.identities_by_rule[rule] += sign
@@ -183,7 +189,7 @@ class IdentityTable:
 
 def forget_ms(name: str, credential: Credential) -> int:
     """Return the cluster time at which an identity's expired token becomes unknown."""
-    return credential.until_ms + (_WORKLOAD_RETAINED_MS if rule_name_of(name) else _RETAINED_MS)
+    return credential.latest_ms + (_WORKLOAD_RETAINED_MS if rule_name_of(name) else _RETAINED_MS)
 
 
 def is_lasting_admin(identity: Identity) -> bool:

@@ -64,6 +64,9 @@ class OwnerTable:
     def owns_any(self, name: str) -> bool:
         return bool(self._resources.get(name))
 
+    def resources_of(self, name: str) -> list[Resource]:
+        return list(self._resources.get(name, ()))
+
     def put(self, resource: Resource, share: Share) -> None:
         self.release(resource)
         total = self.totals[share.owner] = self.total_of(share.owner)

@@ -94,7 +94,7 @@ class IdentityOperations:
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
         left_ms = tokens_left_ms(node)
         views = [
-            self._view(each, left_ms.get(name, -1))
+            self._view(each, 0 if each.expired and not each.credentials else left_ms.get(name, -1))
             for name, each in sorted(known.items())
             if request.name in ("", name)
         ]

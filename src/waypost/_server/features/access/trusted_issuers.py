@@ -5,6 +5,7 @@ fails, and has recent keys when an outage of the issuer begins.
 """
 
 import asyncio
+import time
 from collections import Counter
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
@@ -40,8 +41,8 @@ class TrustedIssuers:
         self._node = node
         self._issuers: dict[_Source, Issuer] = {}
         self._import: asyncio.Future[object] | None = None
-        self._failures: Counter[str] = Counter()
-        """The number of each sender's JWTs in the current second that have not proved valid."""
+        self._failures: Counter[tuple[str, bool]] = Counter()
+        """The number of each sender's current and old JWTs in this second that are not valid."""
         self._ticked_ns = node.clock()
         node.on_tick.append(self._tick)
         node.problems.add(self._problems, is_private=True)
@@ -65,15 +66,17 @@ class TrustedIssuers:
         from waypost._server.features.access.issuers import unverified_claims
 
         await pause()
-        failures = self._failures
-        if failures[sender] >= FAILURES_PER_SECOND:
+        claims, failures = unverified_claims(text), self._failures
+        # An issuer's outage makes all workloads send old JWTs, which must not block the new ones.
+        is_old = isinstance(exp := claims.get("exp"), int | float) and exp < time.time()
+        key = sender, is_old
+        if failures[key] >= FAILURES_PER_SECOND:
             raise Overloaded(
                 f"Too many logins from {sender} have failed. Fix or stop the clients that send "
                 "invalid JWTs, and try again.",
                 retry_after=1.0,
             )
-        failures[sender] += 1  # Count it now, because more JWTs arrive while it waits for keys.
-        claims = unverified_claims(text)
+        failures[key] += 1  # Count it now, because more JWTs arrive while it waits for keys.
         subject = claims.get("sub")
         for _, rule in rules:
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
@@ -86,7 +89,7 @@ class TrustedIssuers:
                 # Two clusters can use the same issuer name with different keys.
                 refusal = refusal if isinstance(refusal, TokenExpired) else error
             else:
-                failures[sender] -= 1
+                failures[key] -= 1
                 return rule, subject, name
         raise refusal
 

@@ -24,7 +24,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
-from waypost._server.registry.auth.principals import Principal, principal_of, token_expired
+from waypost._server.registry.auth.principals import IdentityExpired, Principal, principal_of
 from waypost._server.registry.auth.token_expiry import has_passed, tokens_left_ms
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
 from waypost._server.registry.node import Node
@@ -124,7 +124,9 @@ class ClientInfo:
 
     def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
         node = self._all.node
-        known = [each for each in token_hashes if each in node.catalog.identities.by_token_hash]
+        table = node.catalog.identities
+        known = [each for each in token_hashes if each in table.by_token_hash]
+        known += [each for each in token_hashes if each in table.by_expired_hash]
         is_local = not self.is_relayed and is_loopback(self.address)
         try:
             if token_hashes and not token:
@@ -150,7 +152,7 @@ class ClientInfo:
         """
         node = self._all.node
         if has_passed(node, principal.until_ms) and not node.is_cut_off:
-            raise token_expired(principal.identity.name)
+            raise IdentityExpired(principal.identity.name)
 
     def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
@@ -278,7 +280,9 @@ class ClientInfo:
             trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
-        """Record in the access log that the client was rejected."""
+        """Record that the client was rejected, for the access log and the eviction pause."""
+        if isinstance(error, IdentityExpired):
+            self._all.node.eviction_pause.logins.refused(error.name)
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
     def leave(self) -> None:

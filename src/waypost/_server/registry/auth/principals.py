@@ -66,14 +66,17 @@ UNKNOWN_TOKEN: Final = (
 )
 
 
-def token_expired(name: str) -> TokenExpired:
-    """Build the error for an expired token of the identity ``name``."""
-    fix = (
-        "Log in again with a current JWT."
-        if rule_name_of(name)
-        else f"Ask an admin to create a new one with 'waypost rotate {name}'."
-    )
-    return TokenExpired(f"The token of {name!r} has expired. {fix}")
+class IdentityExpired(TokenExpired):
+    """The error for an expired token, which records the token's identity."""
+
+    def __init__(self, name: str) -> None:
+        fix = (
+            "Log in again with a current JWT."
+            if rule_name_of(name)
+            else f"Ask an admin to create a new one with 'waypost rotate {name}'."
+        )
+        super().__init__(f"The token of {name!r} has expired. {fix}")
+        self.name = name
 
 
 class Principal:
@@ -140,7 +143,7 @@ class Principal:
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
             if owner := table.by_expired_hash.get(self.sha256):
-                raise token_expired(owner)
+                raise IdentityExpired(owner)
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
         self.identity, self.is_limited = identity, self._writes.catalog.mode != "open"
         self._acts_for = None

@@ -14,6 +14,8 @@ Eviction of a silent provider is paused if both of these conditions hold:
 - More than ``EVICTIONS_PERCENT`` of the instances of one of the provider's services are silent.
   This is the share that ``catalog.eviction`` considers too large to be a coincidence.
 
+Neither condition is needed if the provider's token has expired (see ``expired_logins``).
+
 The pause ends ``PAUSE_NS`` after the provider's lease at the latest. The rate limit in
 ``catalog.eviction`` applies afterward. Lock sessions have no instances, so they are never kept.
 
@@ -49,6 +51,7 @@ from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.expired_logins import ExpiredLogins
 from waypost.model import InstanceId, InstanceKey, ServiceName, SessionId, is_pickable
 
 TOGETHER_MIN: Final = 3
@@ -127,6 +130,7 @@ class EvictionPause:
     def __init__(self, catalog: Callable[[], Catalog], clock: Callable[[], int]) -> None:
         self._catalog = catalog
         self._clock = clock
+        self.logins = ExpiredLogins(catalog, clock)
         self._silences: dict[Subject, _Silence] = {}
         self._by_service: dict[ServiceName, Counter[InstanceId]] = {}
         self._by_second: dict[int, dict[str, Counter[_Provider]]] = {}
@@ -146,12 +150,17 @@ class EvictionPause:
         """Return a problem for the status report if eviction is paused."""
         if not self.instances_kept:
             return []
-        limit_ns = max(each.limit_ns for each in self._silences.values() if each.is_kept)
-        left_s = max(0, limit_ns - self._clock()) // _SECOND_NS
+        kept = [each for each in self._silences.values() if each.is_kept]
+        left_s = max(0, max(each.limit_ns for each in kept) - self._clock()) // _SECOND_NS
+        cause = (
+            "the tokens of providers have expired. Repair their issuer, or give them new tokens."
+            if any(map(self._has_expired_login, kept))
+            else "many providers fell silent together. Check the network between the providers and "
+            "the registry."
+        )
         message = (
             f"Eviction is paused for {self.instances_kept} instances for at most {left_s} more "
-            "seconds, because many providers fell silent together. Check the network between the "
-            "providers and the registry."
+            f"seconds, because {cause}"
         )
         return [NodeProblem("EvictionPaused", "error", message)]
 
@@ -200,7 +209,11 @@ class EvictionPause:
         together = TOGETHER_MIN if is_paused else self._count_together(silence)
         silence.is_waiting = together < TOGETHER_MIN
         until_ns = silence.keep_until_ns
-        if together > 1 and any(map(is_needed, {service for service, _ in instances})):
+        if self.logins.are_revoked(silence.owner):
+            until_ns = 0
+        elif self._has_expired_login(silence):
+            until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
+        elif together > 1 and any(map(is_needed, {service for service, _ in instances})):
             if silence.is_waiting:
                 until_ns = max(until_ns, _all_reported_ns(silence, interval_ns))
             else:
@@ -237,6 +250,7 @@ class EvictionPause:
 
     def applied(self, applied: Applied) -> None:
         """Process the reports of a log entry, and forget the sessions that it moved or ended."""
+        self.logins.applied(applied)
         for report in applied.silences:
             if report.stage == "heard":
                 if _machine_of(report.subject):
@@ -320,6 +334,9 @@ class EvictionPause:
         for evicted in self._evicted:
             if abs(evicted.since_ns - silence.since_ns) < min(evicted.lease_ns, silence.lease_ns):
                 yield evicted.owner, [evicted.provider]
+
+    def _has_expired_login(self, silence: _Silence) -> bool:
+        return self.logins.explain(silence.owner, silence.since_ns, silence.lease_ns)
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())

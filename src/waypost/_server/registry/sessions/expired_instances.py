@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._protocol.wire import EXPIRED_MS
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
@@ -84,9 +85,10 @@ class ExpiredInstances:
         for key in applied.withdrawn:
             self._forget(key)
         if applied.has_new_access:
-            identities = self._catalog().identities.by_name
+            table = self._catalog().identities
             for key, expired in list(self._oldest_first.items()):
-                if expired.owner and expired.owner not in identities:
+                is_untrusted = (rule := rule_name_of(expired.owner)) and rule not in table.rules
+                if is_untrusted or (expired.owner and expired.owner not in table.by_name):
                     self._forget(key)
 
     def forget_old(self, now_ms: int) -> None:

@@ -271,6 +271,12 @@ class OwnedSessions:
         self._propose(Suspect(held.id, held.attachment))
         self._push(held, held.deadline_ns)
 
+    def dismissed(self, connection: SessionConnection, session: str) -> None:
+        """Let a session's lease run on after this node has closed its connection."""
+        held = self._held.get(session)
+        if held is not None and held.connection is connection:
+            held.last_contact_ns, held.connection = _last_contact(held), None
+
     def check_again(self, session: str, now_ns: int) -> None:
         """Schedule another lease check after a ``Suspect`` or ``Expire`` command has failed."""
         held = self._held.get(session)

@@ -150,9 +150,9 @@ class Liveness:
                 self._swept_ns = now_ns
                 self._propose(Sweep())
             self._expire_credentials(now_ns)
-        reports = self.pause.take_reports()
+        reports: list[Command] = [*self.pause.take_reports(), *self.pause.logins.take_reports()]
         for start in range(0, len(reports), REPORTS_PER_WRITE):
-            self._offer([*reports[start : start + REPORTS_PER_WRITE]])
+            self._offer(reports[start : start + REPORTS_PER_WRITE])
 
     def _end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""
@@ -167,11 +167,8 @@ class Liveness:
             return
         now_ms = clock.stamp(catalog, now_ns)
         is_due = 0 < catalog.identities.next_end_ms <= now_ms
-        if (
-            is_due
-            or 0 < catalog.identities.next_forget_ms <= now_ms
-            or clock.take_record_due(catalog, now_ns)
-        ):
+        can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
+        if is_due or can_forget or clock.take_record_due(catalog, now_ns):
             self._ended_ns = now_ns
             if not is_due or now_ns >= self._renewals_until_ns or self._has_other_expiry(now_ms):
                 self._propose(ExpireCredentials())

@@ -5,23 +5,16 @@ with the monotonic clock of every running node. A leader change therefore loses 
 of a wall clock has no effect. A node that starts takes the time from a running peer. If all nodes
 were down, the first leader uses its wall clock to measure the time since the latest entry. That
 measurement never moves cluster time from behind the wall clock to ahead of it, because the entry
-may have been written under a clock that was in the past and has since been corrected.
+may have been written under a clock that was in the past and has since been corrected. If the
+measurement was too long, ``catalog.downtime`` restores the tokens when the clock is corrected.
 
 Session leases do not use cluster time, so an outage does not expire them.
 """
 
 from collections.abc import Callable
-from typing import Final
 
+from waypost._server.catalog.downtime import JUMP_MS, RECORD_EVERY_MS
 from waypost._server.catalog.state import Catalog
-
-RECORD_EVERY_MS: Final = 3_600_000
-"""The longest time without a log entry while a token or invite is due to expire.
-
-This bounds the time that is lost if the wall clock is set back while all nodes are down.
-"""
-JUMP_MS: Final = 60_000
-"""The smallest change of the wall clock that is recorded. It is far above the skew under NTP."""
 
 
 class ClusterTime:

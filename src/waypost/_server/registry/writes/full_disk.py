@@ -36,6 +36,7 @@ _ESSENTIAL: Final = (
     commands.LogOut,
     commands.ReapCheck,
     commands.ReportCheck,
+    commands.ReportRefusal,
     commands.ReportSilence,
     commands.RevokeIdentity,
     commands.SetHealth,

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.nacos_peer import Peer
 from tests.support.secured import administer, allow, bearer
+from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._protocol.identities import Grants, sha256_of
@@ -46,6 +47,24 @@ async def test_client_is_limited_to_its_grants(nacos: NacosHarness):
     for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
             await nacos.http(f"{method} {path}", 403, **params)
+
+
+@pytest.mark.parametrize("is_secured", [True])
+async def test_instance_outlives_an_expired_token(
+    nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("waypost._server.api.nacos.connected_client.LEASE_MS", 1_000)
+    node, peer = nacos.server.node, await logged_in(nacos, "shop")
+    await peer.register("shop", 1)
+
+    await administer(nacos.server, "rotate", "shop", sha256=sha256_of("new"), ms=1)
+
+    await wait_until(lambda: node.catalog.identities.by_expired_hash, "the old token has expired")
+    again = await nacos.connect()
+    again.token = peer.token
+    refusal = await again.request("ServiceQueryRequest", 403, serviceName="shop")
+    assert refusal["waypostError"] == "token-expired"
+    await wait_until(lambda: node.eviction_pause.instances_kept, "the instance is kept")
 
 
 @pytest.mark.parametrize("is_secured", [True])

@@ -74,6 +74,20 @@ def test_client_sees_only_the_services_of_its_grants(
     assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
+def test_expired_token_is_reported_as_expired(registry: Registry) -> None:
+    allow(registry, "ann", Grants(admin=True))
+    allow(registry, "web", Grants(resolve=("pay",)))
+    request(registry, AccessRequest("enforce"))
+    stream = Stream(registry, SOTW, ("x-consul-token", token_for("web")))
+    stream.request(CDS)
+    stream.receive()
+
+    request(registry, AccessRequest("rotate", "web", sha256=sha256_of("new"), ms=1))
+
+    assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
+    assert ("x-waypost-error", "token-expired") in stream.call.trailing_metadata()
+
+
 def clusters(response: Any) -> list[str]:
     return [cluster_pb2.Cluster.FromString(each.value).name for each in response.resources]
 

@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
 from waypost._client.admin import read_status, request_access
 from waypost._client.channel import Channel
+from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.commands import DropTrustRule, ExpireCredentials, LogIn, PutTrustRule
 from waypost._protocol.connection_string import parse_connection_string
@@ -359,6 +361,50 @@ async def test_throttling_of_forged_logins_does_not_block_renewals(
     monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 0)
     node.node.tick()
     await log_in(node, signed())
+
+
+async def test_expired_jwts_do_not_block_current_ones(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 1)
+    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
+    await administer(node, "trust", rule=rule)
+    for error in TokenExpired, Overloaded:
+        with pytest.raises(error):
+            await log_in(node, signed(exp=1))
+
+    await log_in(node, signed())
+
+
+@pytest.mark.parametrize("fault", ["stale", "missing", "binary", "no keys"])
+async def test_client_uses_its_caches_until_it_can_log_in_again(
+    node: Server, rule: TrustRule, tmp_path: Path, fault: str
+) -> None:
+    await administer(node, "trust", rule=rule)
+    file, keys = tmp_path / "jwt", tmp_path / "jwks"
+    connect = partial(waypost.connect, with_jwt(node, file, signed()), cache_dir=tmp_path / "cache")
+    async with connect() as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+        await registry.resolve("orders")
+        file.write_bytes(b"\xff" if fault == "binary" else signed(exp=1).encode())
+        if fault == "missing":
+            file.unlink()
+        elif fault == "no keys":
+            file.write_text(signed())
+            keys.unlink()
+            node.features.workload_logins.issuers._issuers.clear()
+        writes, channel = node.node.writes, core_of(registry).channel
+        writes.cluster_clock.follow(writes.catalog.now_ms + rule.lifetime_ms, node.node.clock())
+        await wait_until(lambda: isinstance(channel.refusal, TokenExpired), "the login has expired")
+
+        assert len((await registry.resolve("orders")).records) == 1
+        async with connect() as restarted:
+            assert (await restarted.resolve("orders")).source == "disk"
+
+        file.write_text(signed())
+        keys.write_text(jwks(KEY))
+        node.features.workload_logins.issuers._issuers.clear()
+        await wait_until(lambda: channel.connection, "the client has logged in again")
 
 
 async def test_logins_that_wait_for_keys_are_throttled(

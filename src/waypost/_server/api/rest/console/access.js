@@ -18,7 +18,11 @@ export async function show({ skipped }, { status }) {
     each.name,
     each.may,
     each.tokens,
-    each.ends_in_ms < 0 ? t("never", "永不") : time(Date.now() + each.ends_in_ms),
+    each.ends_in_ms > 0
+      ? time(Date.now() + each.ends_in_ms)
+      : each.ends_in_ms < 0
+        ? t("never", "永不")
+        : t("expired", "已过期"),
     each.instances,
   ];
   const deed = ({ what, ...fields }) =>

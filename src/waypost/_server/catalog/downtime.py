@@ -1,0 +1,73 @@
+"""Give tokens their time back if a wrong wall clock has overstated the downtime of the cluster.
+
+After all nodes were down, only a wall clock can tell how much time has passed, and cluster time
+never decreases. A clock that is far ahead therefore expires every token. Each token remembers the
+deadline that it would have without the downtime, and is retained until then. When a later entry
+shows that the wall clock was set back, the token expires when the corrected clock reaches its
+original deadline.
+
+Invariant: a correction returns only downtime. It never extends the time for which a token is valid
+on a running cluster, and it never undoes a revocation, a logout or the end of a rotation's overlap.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.identities import Credential, Downtime
+from waypost._server.catalog.state import Catalog
+
+RECORD_EVERY_MS: Final = 3_600_000
+"""The longest time without a log entry while a token or invite is due to expire.
+
+This bounds the time that is lost if the wall clock is set back while all nodes are down. A longer
+gap between two entries is downtime.
+"""
+JUMP_MS: Final = 60_000
+"""The smallest change of the wall clock that is recorded. It is far above the skew under NTP."""
+_EARLIER_MS: Final = 86_400_000
+"""How far a corrected clock may be before the start of the downtime. It allows for time zones.
+
+A clock that is even earlier is wrong itself, for example after the loss of its battery.
+"""
+
+
+def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
+    """Update the tokens for the current entry, given the cluster and wall time of the last one."""
+    now_ms, wall_ms, table = catalog.now_ms, catalog.wall_ms, catalog.identities
+    gap_ms = now_ms - before_ms
+    was_down = gap_ms > RECORD_EVERY_MS + JUMP_MS
+    is_set_back = gap_ms - (wall_ms - wall_before_ms) > JUMP_MS
+    if not (was_down or is_set_back):
+        return
+
+    def updated(token: Credential) -> Credential:
+        if was_down and token.until_ms:
+            began_ms = token.downtime.began_wall_ms if token.downtime else wall_before_ms
+            downtime = Downtime(
+                latest_ms=token.latest_ms + gap_ms,
+                until_wall_ms=token.until_ms - before_ms + wall_before_ms,
+                began_wall_ms=min(began_ms, wall_before_ms),
+            )
+            token = replace(token, downtime=downtime)
+        if is_set_back and token.downtime and wall_ms >= token.downtime.began_wall_ms - _EARLIER_MS:
+            until_ms = min(token.downtime.until_wall_ms - wall_ms + now_ms, token.latest_ms)
+            token = replace(token, until_ms=max(token.until_ms, until_ms))
+        return token
+
+    is_changed = False
+    for before in list(table.by_name.values()):
+        expired = list(map(updated, before.expired))
+        restored = [token for token in expired if token.until_ms > now_ms]
+        identity = replace(
+            before,
+            credentials=(*restored, *map(updated, before.credentials)),
+            expired=tuple(token for token in expired if token.until_ms <= now_ms),
+        )
+        if identity != before:
+            table.put(identity)
+            is_changed = True
+    if is_changed:
+        table.revision = catalog.revision
+        table.recount()
+        catalog.applied.has_new_access = True

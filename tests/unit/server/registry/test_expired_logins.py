@@ -1,0 +1,139 @@
+"""An expired token pauses the eviction of its provider, and a revocation does not."""
+
+import pytest
+
+from tests.unit.server.registry.test_eviction_pause import PAUSE_S, Cluster, Provider, silence
+from waypost._protocol.commands import (
+    DropTrustRule,
+    LogIn,
+    PutTrustRule,
+    Register,
+    ReportRefusal,
+    RevokeIdentity,
+)
+from waypost._protocol.identities import Grants
+from waypost._protocol.trust_rules import TrustRule
+from waypost._server.catalog import identities
+from waypost._server.catalog.tables.ownership import Share
+from waypost.model import Instance
+
+OWNER = "orders@prod"
+
+
+def log_in(cluster: Cluster, lifetime_s: int, name: str = OWNER) -> None:
+    cluster.write(PutTrustRule(TrustRule("prod", "https://issuer.invalid", "a", "s", Grants())))
+    catalog = cluster.catalog
+    token, until_ms = b"%d" % catalog.revision, catalog.now_ms + lifetime_s * 1000
+    cluster.write(LogIn(name, "", catalog.identities.rules["prod"], Grants(), token, until_ms, ""))
+
+
+def expired(count: int) -> tuple[Cluster, list[Provider]]:
+    cluster = Cluster()
+    log_in(cluster, 1)
+    return cluster, silence(cluster.provide("orders", count, OWNER))
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_expired_providers_get_the_whole_pause_and_no_more(count: int) -> None:
+    cluster, _ = expired(count)
+    silence(cluster.provide("orders", 1, "other"))
+    cluster.provide("orders", 20, "other")
+
+    cluster.run(PAUSE_S + 8)
+    assert (cluster.registered("orders"), cluster.paused) == (20 + count, {count})
+    assert "tokens of providers have expired" in cluster.nodes["b"].pause.problems()[0].message
+
+    cluster.run(6)
+    assert cluster.registered("orders") == 20
+
+
+def test_pause_survives_a_restart_and_a_lost_node() -> None:
+    cluster, _ = expired(2)
+    cluster.run(20)
+
+    cluster.restart("b")
+    cluster.lost.add("c")
+    cluster.run(60)
+
+    assert cluster.usable("orders") == 2
+
+
+@pytest.mark.parametrize(("refusals", "registered"), [(0, 0), (1, 0), (30, 1)])
+def test_identity_with_a_valid_token_needs_continued_refusals(
+    refusals: int, registered: int
+) -> None:
+    cluster, (provider,) = expired(1)
+    log_in(cluster, 600)
+    cluster.run(2)
+    assert provider.node != "c"
+
+    for step in range(30):
+        if step < refusals:
+            cluster.nodes["c"].pause.logins.refused(OWNER)
+        cluster.run(3)
+
+    assert cluster.registered("orders") == registered
+
+
+def test_refusals_cannot_flood_the_log() -> None:
+    cluster, _ = expired(1)
+    log_in(cluster, 600)
+    log_in(cluster, 600, "idle@prod")
+    cluster.run(2)
+    logins, reports = cluster.nodes["a"].pause.logins, list[ReportRefusal]()
+
+    for name in [OWNER, "idle@prod", "unknown"] * 10:
+        logins.refused(name)
+        reports += logins.take_reports()
+
+    assert reports == [ReportRefusal(OWNER)]
+
+
+@pytest.mark.parametrize("command", [RevokeIdentity(OWNER), DropTrustRule("prod")])
+def test_revocation_after_the_expiry_is_immediate(command: RevokeIdentity | DropTrustRule) -> None:
+    cluster, _ = expired(3)
+    cluster.run(20)
+
+    cluster.write(command)
+
+    assert cluster.registered("orders") == 0
+    assert not cluster.catalog.identities.by_expired_hash
+
+
+def test_removed_rule_starts_no_pause_and_keeps_permanent_instances() -> None:
+    cluster = Cluster()
+    log_in(cluster, 600)
+    silence(cluster.provide("orders", 3, OWNER))
+    log_in(cluster, 1, "job@prod")
+    cluster.write(Register(Instance("db", "db", "127.0.0.1", 1)))
+    cluster.catalog.owners.put(("db", "db"), Share("job@prod", 1))
+    cluster.run(2)
+
+    cluster.write(DropTrustRule("prod"))
+    cluster.run(9)
+
+    assert (cluster.registered("orders"), cluster.registered("db")) == (0, 1)
+
+
+def test_expired_tokens_and_their_identities_are_forgotten() -> None:
+    cluster = Cluster()
+    table = cluster.catalog.identities
+    for _ in range(3 * identities.EXPIRED_MAX):
+        log_in(cluster, 2)
+        cluster.run(1)
+    assert len(table.by_expired_hash) == identities.EXPIRED_MAX
+    cluster.run(3)
+
+    cluster.now_ns += 3_600 * 10**9
+    cluster.run(1)
+
+    assert (table.by_name, table.by_expired_hash) == ({}, {})
+
+
+def test_finished_jobs_do_not_lock_out_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identities, "IDENTITIES_MAX", 1_030)
+    cluster = Cluster()
+    for number in range(40):
+        log_in(cluster, 1, name := f"job{number}@prod")
+        assert name in cluster.catalog.identities.by_name
+        cluster.run(1)
