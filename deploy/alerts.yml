@@ -3,6 +3,7 @@
 # See docs/how-to/runbook.md for how to respond to each alert.
 groups:
   - name: waypost
+    interval: 15s # With the default of one minute, a short "for" would take two minutes.
     rules:
       - alert: WaypostNoQuorum
         expr: min by (job) (waypost_problems{kind="NoQuorum"}) > 0 or max by (job) (up{job="waypost"}) == 0
@@ -63,12 +64,22 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/how-to/runbook.md#waypostcomponentdown"}
-      # This rule uses a metric with a service label, so that each alert can be routed to the service's owner.
+      # The next two rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
         expr: max by (job, service) (waypost_service_pickable) == 0
-        for: 2m
+        for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/how-to/runbook.md#waypostservicedown"}
+      - alert: WaypostCallsFailing
+        expr: max by (job, service) (waypost_traffic_calls_failing) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "Consumers report that their calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
+      - alert: WaypostCallsDisputed
+        expr: max by (job) (waypost_problems{kind="CallsDisputed"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "The calls of one identity to a service fail, but those of others succeed.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}

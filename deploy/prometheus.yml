@@ -5,6 +5,7 @@
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: waypost
+    scrape_interval: 15s
     scheme: https
     authorization: {credentials_file: waypost.token}
     # In Kubernetes, add "server_name: waypost.waypost.svc" to tls_config.

@@ -687,7 +687,7 @@ class ServiceConsumer:
             )
         registry = registry or self._registry
         service = self._service(registry, name)
-        endpoint = service.pool.pick(key)
+        endpoint = service.pick_for_call(key)
         url = url_of(endpoint.instance)
         with self._lock:
             last = self._chosen.pop(_origin(url), None)

@@ -11,6 +11,7 @@ spec:
     matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
   endpoints:
     - port: metrics
+      interval: 15s
       scheme: https
       authorization:
         credentials: {name: {{ quote $secret }}, key: token}

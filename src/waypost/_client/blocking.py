@@ -27,7 +27,7 @@ from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import has_greenlets
 from waypost._client.registration import Registration, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.service import LiveService, StartedCall, outcome_of_block
+from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
@@ -206,7 +206,7 @@ class BlockingCall:
 
     def __enter__(self) -> Instance:
         service = self._ready()
-        self._started = service.begin(service.pool.pick(self._key))
+        self._started = service.begin(service.pick_for_call(self._key))
         return self._started.endpoint.instance
 
     def __exit__(
@@ -216,7 +216,7 @@ class BlockingCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._started.service.end(self._started, outcome_of_block(error))
+        self._started.service.end_block(self._started, error)
 
 
 class BlockingWatch(_Living[ChangeQueue]):

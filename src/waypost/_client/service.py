@@ -32,11 +32,18 @@ from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.traffic import FAILED, FIRST_ATTEMPTS_MAX, OVERDUE, UNTIMED, TrafficReporter
+from waypost._client.traffic import (
+    FAILED,
+    FIRST_ATTEMPTS_MAX,
+    OVERDUE,
+    PATIENCE_S,
+    UNTIMED,
+    TrafficReporter,
+)
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import bucket_of
-from waypost.errors import Unavailable
+from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
@@ -275,6 +282,14 @@ class LiveService:
     def _note_caught_up(self) -> None:
         self._has_caught_up, self._pauses.used_at = self.is_ready, time()
 
+    def pick_for_call(self, key: AffinityKey | None) -> TrackedEndpoint:
+        """Pick the instance for a call, and count the call as failed if there is none."""
+        try:
+            return self.pool.pick(key)
+        except NoInstance:
+            self.count_failed_call()
+            raise
+
     def begin(
         self, endpoint: TrackedEndpoint, is_pinned: bool = False, is_timed: bool = True
     ) -> "StartedCall":
@@ -314,22 +329,43 @@ class LiveService:
         if traffic is None:
             return
         traffic.unanswered.discard(started)
-        if SITE_KEY in instance.meta:
-            return
+        name, is_client_error = self.live_view.service, outcome == "client_error"
         if outcome not in _NO_ERRORS:
             bucket = FAILED
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-        name, is_client_error = self.live_view.service, outcome == "client_error"
-        key = name, instance.id, instance.version, started.is_pinned, is_client_error, bucket
-        traffic.attempts[key] += 1
+            if outcome is not None and not started.is_pinned:
+                traffic.calls[name, False] += 1
+        if SITE_KEY not in instance.meta:
+            key = name, instance.id, instance.version, started.is_pinned, is_client_error, bucket
+            traffic.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
         if self._reported_run != traffic.run:
-            self._first_attempts += 1
-            if bucket != FAILED or self._first_attempts >= FIRST_ATTEMPTS_MAX:
-                self._reported_run, self._first_attempts = traffic.run, 0
-            traffic.report_now()
+            self._report_first_call(traffic, has_failed=bucket == FAILED)
+
+    def count_failed_call(self) -> None:
+        """Count a call that has failed for good. This method takes no lock."""
+        if (traffic := self.traffic) is not None and self.is_ready:
+            traffic.calls[self.live_view.service, True] += 1
+            if not traffic.is_scheduled:
+                traffic.schedule()
+            if self._reported_run != traffic.run:
+                self._report_first_call(traffic, has_failed=True)
+
+    def _report_first_call(self, traffic: TrafficReporter, *, has_failed: bool) -> None:
+        self._first_attempts += 1
+        if not has_failed or self._first_attempts >= FIRST_ATTEMPTS_MAX:
+            self._reported_run, self._first_attempts = traffic.run, 0
+        traffic.report_now()
+
+    def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
+        """End the call of a ``with`` block, which has raised ``error`` or has succeeded."""
+        is_failure = isinstance(error, Exception)
+        outcome: Outcome | None = "failed_after_sending" if is_failure else None
+        elapsed_ns = self.end(started, "success" if error is None else outcome)
+        if is_failure or (error is not None and elapsed_ns >= PATIENCE_S * 1e9):
+            self.count_failed_call()
 
     def end(self, started: "StartedCall", outcome: Outcome | None, *, is_timed: bool = True) -> int:
         """Count a call, pass its outcome to the pool, and return its duration in nanoseconds."""
@@ -446,7 +482,7 @@ class ServiceCall:
 
     async def __aenter__(self) -> Instance:
         await self._service.ready()
-        self._started = self._service.begin(self._service.pool.pick(self._key))
+        self._started = self._service.begin(self._service.pick_for_call(self._key))
         return self._started.endpoint.instance
 
     async def __aexit__(
@@ -456,11 +492,4 @@ class ServiceCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._service.end(self._started, outcome_of_block(error))
-
-
-def outcome_of_block(error: BaseException | None) -> Outcome | None:
-    """Return the outcome of a ``with`` block that made a call, or None if it was interrupted."""
-    if error is None:
-        return "success"
-    return "failed_after_sending" if isinstance(error, Exception) else None
+        self._service.end_block(self._started, error)

@@ -1,4 +1,4 @@
-"""Counts a client's attempts, and reports them to the registry.
+"""Counts a client's calls and attempts, and reports them to the registry.
 
 The first attempt after a report starts the timer for the next one, so an idle client has no timer.
 A report that cannot be sent is dropped, because it would look like a burst of traffic later.
@@ -28,6 +28,7 @@ from waypost._protocol.traffic import (
     OVERDUE_S,
     REPORT_S,
     ROWS_PER_REPORT_MAX,
+    CallCounts,
     Counts,
     InstanceCounts,
     TrafficReport,
@@ -53,6 +54,14 @@ FIRST_ATTEMPTS_MAX: Final = 10
 
 By default, no call makes more attempts.
 """
+PATIENCE_S: Final = 0.9
+"""How long a caller must have waited for its cancellation to count as a failed call.
+
+The value is just below one second, the shortest common timeout. A caller that stops sooner has
+probably lost interest.
+"""
+STREAM_S: Final = 60.0
+"""The age from which a stream that breaks is no failed call. Every deployment ends such streams."""
 
 _Row = tuple[ServiceName, InstanceId, str, bool]
 _Key = tuple[ServiceName, InstanceId, str, bool, bool, int]
@@ -70,6 +79,8 @@ class TrafficReporter:
     def __init__(self, channel: Channel, client_loop: ClientLoop) -> None:
         self.attempts = defaultdict[_Key, int](int)
         """The attempts by service, instance, version, pinning, client error and latency bucket."""
+        self.calls = defaultdict[tuple[ServiceName, bool], int](int)
+        """The calls by service, and by whether they have failed."""
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
@@ -139,6 +150,8 @@ class TrafficReporter:
         self._count_overdue()
         empty = defaultdict[_Key, int](int)
         attempts, self.attempts = self.attempts, empty
+        no_calls = defaultdict[tuple[ServiceName, bool], int](int)
+        calls, self.calls = self.calls, no_calls
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
@@ -155,8 +168,11 @@ class TrafficReporter:
             elif bucket != UNTIMED:
                 counts.latency[bucket] = counts.latency.get(bucket, 0) + count
         rows = list(totals.items())
-        for start in range(0, len(rows), ROWS_PER_REPORT_MAX):
+        called = list({service for service, _ in list(calls)})
+        for start in range(0, max(len(rows), len(called)), ROWS_PER_REPORT_MAX):
             report = TrafficReport(own_name(), period_ms, {})
+            for service in called[start : start + ROWS_PER_REPORT_MAX]:
+                report.calls[service] = CallCounts(calls[service, False], calls[service, True])
             for key, counts in rows[start : start + ROWS_PER_REPORT_MAX]:
                 service, instance_id, version, is_pinned = key
                 row = InstanceCounts(instance_id, version, counts, is_pinned)

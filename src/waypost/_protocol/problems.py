@@ -7,8 +7,8 @@ import msgspec
 Severity = Literal["critical", "error", "warning"]
 """How serious a problem is.
 
-``critical`` means that the node is not ready, ``error`` that a part of the registry is broken, and
-``warning`` that the registry works but needs attention.
+``critical`` means that the node is not ready, ``error`` that a part of the registry is broken or
+consumers are harmed, and ``warning`` that the registry works but needs attention.
 """
 
 KINDS: Final = (
@@ -25,6 +25,8 @@ KINDS: Final = (
     "FewFilesLeft",
     "ComponentDown",
     "ServiceDown",
+    "CallsFailing",
+    "CallsDisputed",
     "LeasesExpiring",
     "EvictionPaused",
     "BackupOverdue",

@@ -1,6 +1,7 @@
 """The traffic that consumers report: counts of attempts and errors, and a latency histogram.
 
 Every attempt counts, including retries and hedges, so a retry cannot hide a failing instance.
+Whole calls are counted separately, because only a call that fails in the end harms its consumer.
 Reports contain no URLs, headers or payloads.
 
 The histogram has fixed logarithmic buckets, so histograms from different consumers can be added.
@@ -33,7 +34,7 @@ OVERDUE_S: Final = 5
 Many clients wait for minutes or forever, so a rollout cannot wait for their timeouts.
 """
 ROWS_PER_REPORT_MAX: Final = 200
-"""The maximum number of instances in one frame, so that a node processes a frame quickly."""
+"""The maximum number of instances, and of services, in one frame, which keeps it cheap."""
 REPORT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a report, which leaves room for full histograms and long names."""
 
@@ -100,6 +101,15 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     """Whether the calls selected the version. Rollouts ignore them, as they are not a sample."""
 
 
+class CallCounts(msgspec.Struct, array_like=True, gc=False):
+    """The calls to one service in one period, without those that were pinned to a version."""
+
+    answered: int = 0
+    """The calls that ended with a success or a client error."""
+    failed: int = 0
+    """The calls whose attempts all failed, or that found no instance."""
+
+
 class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     """The body of a ``TRAFFIC`` frame."""
 
@@ -108,6 +118,7 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     period_ms: int
     """The length of the period that the report covers, which ends when the report is sent."""
     services: dict[str, list[InstanceCounts]]
+    calls: dict[str, CallCounts] = {}
 
 
 decode_report: Final = msgspec.msgpack.Decoder(TrafficReport).decode

@@ -133,7 +133,7 @@ def build_features(
     node.on_tick.append(traffic.tick)
     node.on_stop.extend((load_rounds.close, traffic.close))
 
-    Monitor(node)
+    Monitor(node, traffic)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,

@@ -293,6 +293,7 @@ class _McpCall(AsyncHttpxCall):
     def after_response(self, started: StartedCall, response: Any) -> TrackedEndpoint | None:
         if _is_method_error(response):
             self.end(started, "client_error")
+            self.is_unharmed = True
             return None
         return super().after_response(started, response)
 

@@ -11,12 +11,14 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import httpx2
 
+import waypost
 from tests.support.etcd import ETCDCTL, EtcdServer
 from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
@@ -119,6 +121,22 @@ class Lab:
         body = {"host": "127.0.0.1", "port": 1, "ttl": 0, **fields}
         path = f"/api/v1/services/{service}/instances/{name}"
         self.request(node, "PUT", path, json=body).raise_for_status()
+
+    def keep_calling(self, address: str, service: str, is_broken: Callable[[], bool]) -> None:
+        """Start a consumer whose calls fail while ``is_broken`` returns True."""
+        registry = self.cleanup.enter_context(waypost.connect(address, cache_dir=None))
+        stopping = threading.Event()
+
+        def call() -> None:
+            while not stopping.wait(0.1):
+                failures = contextlib.suppress(ConnectionError, waypost.WaypostError)
+                with failures, registry.service(service).call():
+                    if is_broken():
+                        raise ConnectionError
+
+        (thread := threading.Thread(target=call)).start()
+        self.cleanup.callback(thread.join)
+        self.cleanup.callback(stopping.set)
 
     def write(self, node: NodeProcess, count: int, size: int = 1) -> None:
         for _ in range(count):
@@ -298,6 +316,25 @@ def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
     lab.register(node, "orders", health="critical")
     yield node
     lab.register(node, "orders", "healthy")
+
+
+@causes("CallsFailing", "error")
+def call_service_without_instances(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.keep_calling(node.address, "orders", lambda: False)
+    yield node
+    lab.register(node, "orders")
+
+
+@causes("CallsDisputed", "warning")
+def fail_calls_of_one_identity(lab: Lab) -> Iterator[NodeProcess]:
+    node, is_repaired = lab.secured(), threading.Event()
+    lab.register(node, "orders")
+    shop, web = (lab.run(node, "allow", name, "--resolve", "*")[1] for name in ("shop", "web"))
+    lab.keep_calling(shop.strip(), "orders", lambda: False)
+    lab.keep_calling(web.strip(), "orders", lambda: not is_repaired.is_set())
+    yield node
+    is_repaired.set()
 
 
 @causes("LeasesExpiring", "warning")

@@ -20,6 +20,8 @@ RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
+WITH_OWN_METRIC = {"ServiceDown", "CallsFailing"}
+"""The kinds whose alerts do not use ``waypost_problems``."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
 
@@ -119,7 +121,7 @@ def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
     assert re.findall(r"^## (\w+)", runbook, re.MULTILINE) == ALERTS
     assert re.findall(r"runbook.md#(\w+)", RULES.read_text()) == list(map(str.lower, ALERTS))
     assert set(FAILURES) == set(KINDS)
-    assert set(KINDS) - set(re.findall(r'kind=~?"(\w+)', RULES.read_text())) == {"ServiceDown"}
+    assert set(KINDS) - set(re.findall(r'kind=~?"(\w+)', RULES.read_text())) == WITH_OWN_METRIC
 
 
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:

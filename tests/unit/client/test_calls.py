@@ -10,7 +10,7 @@ import pytest
 from tests.unit.balance.records import record
 from waypost._balance import DEFAULT_POLICY, POLICIES
 from waypost._client.live_views import LiveView
-from waypost._client.service import LiveService, outcome_of_block
+from waypost._client.service import LiveService
 from waypost._client.thread import ClientLoop
 from waypost.model import Query
 
@@ -78,7 +78,7 @@ class Consumer:
             self.calls[endpoint.id] += 1
             is_late = took_ms is None or took_ms > self.deadline_ms
             self.now_ns += int((self.deadline_ms if is_late else took_ms or 0) * MS)
-            self.service.end(begun, outcome_of_block(self.abort_error if is_late else None))
+            self.service.end_block(begun, self.abort_error if is_late else None)
             self.now_ns += int(pause_ms * MS)
         return self.calls - before
 

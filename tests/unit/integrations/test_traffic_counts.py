@@ -1,4 +1,4 @@
-"""Every attempt of every client library is counted for the traffic report, exactly once."""
+"""Every call and attempt of every client library is counted for the traffic report, once."""
 
 import asyncio
 from collections import Counter
@@ -26,6 +26,7 @@ class AttemptCounter:
 
     def __init__(self, service: Any) -> None:
         self.attempts = Counter[tuple[str, str, str, bool, bool, int]]()
+        self.calls = Counter[tuple[str, bool]]()
         self.unanswered: set[Any] = set()
         service.traffic = self
 
@@ -38,6 +39,10 @@ class AttemptCounter:
     @property
     def buckets(self) -> list[int]:
         return sorted(key[-1] for key in self.attempts.copy().elements())
+
+    @property
+    def answered_and_failed(self) -> tuple[int, int]:
+        return self.calls["orders", False], self.calls["orders", True]
 
     async def expect(self, timed: int, failed: int = 0) -> None:
         await wait_until(lambda: len(self.buckets) >= timed + failed, "all attempts are counted")
@@ -60,6 +65,7 @@ async def test_retries_count_and_client_errors_are_not_failures(
                 await call("POST", "http://orders/")
             await counter.expect(timed=2, failed=3)
             assert sum(is_client_error for *_, is_client_error, _ in counter.attempts) == 1
+            assert counter.answered_and_failed == (2, 2)
 
             for _ in range(10):  # Successes skip the pool while an instance is known to be fast.
                 for endpoint in balancer._router.route_to("orders").service.pool.endpoints:
@@ -76,6 +82,48 @@ async def test_both_sides_of_a_hedge_count(name: str) -> None:
             await call("GET", "http://orders/")
             await counter.expect(timed=2)
         assert counter.buckets[-1] >= bucket_of(50_000_000)
+        assert counter.answered_and_failed == (1, 0)
+
+
+@pytest.mark.parametrize("name", CALLERS)
+async def test_call_without_an_instance_has_failed(name: str) -> None:
+    async with replicas("200") as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with caller(name, balancer) as call:
+            await call("GET", "http://orders/")
+            balancer._router.route_to("orders").service.pool.replace(())
+            with suppress(Exception):
+                await call("GET", "http://orders/")
+        assert counter.answered_and_failed == (1, 1)
+
+
+@pytest.mark.parametrize(("patience_s", "failed"), [(0, 1), (3_600, 0)])
+async def test_canceled_call_has_failed_only_after_a_long_wait(
+    patience_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(balanced_call, "PATIENCE_S", patience_s)
+    async with replicas("hangs") as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
+            call = asyncio.create_task(client.post("http://orders/"))
+            await wait_until(lambda: counter.unanswered, "the call has begun")
+            call.cancel()
+            await asyncio.wait([call])
+        assert counter.answered_and_failed == (0, failed)
+
+
+@pytest.mark.parametrize(("stream_s", "failed"), [(3_600, 1), (0, 0)])
+async def test_broken_body_fails_the_call_unless_it_is_an_old_stream(
+    stream_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(open_body, "STREAM_S", stream_s)
+    async with replicas("breaks off") as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
+            with pytest.raises(httpx2.TransportError):
+                async with client.stream("POST", "http://orders/") as response:
+                    await response.aread()
+        assert counter.answered_and_failed == (0, failed)
 
 
 async def test_stream_counts_at_its_end_with_time_to_headers(
@@ -110,6 +158,7 @@ async def test_grpc_calls_count_and_streams_have_no_latency(kind: str) -> None:
                 assert not counter.unanswered
             await wait_until(lambda: counter.buckets, "the stream is counted")
         assert counter.buckets == [UNTIMED]
+        assert counter.answered_and_failed == (3, 0)
 
 
 async def test_service_consumer_counts() -> None:
@@ -121,3 +170,4 @@ async def test_service_consumer_counts() -> None:
             await asyncio.to_thread(consumer.start)
             consumer.close()
         await counter.expect(timed=1, failed=1)
+        assert counter.answered_and_failed == (1, 0)

@@ -175,6 +175,12 @@ GROUPS: Final = {
             ("service", "version"),
         ),
         Definition(
+            "waypost_traffic_calls_failing",
+            "gauge",
+            "Services whose calls fail even after retries, as reported to any node.",
+            ("service",),
+        ),
+        Definition(
             "waypost_traffic_disputed",
             "gauge",
             "Services whose consumers contradict each other, as reported to any node.",

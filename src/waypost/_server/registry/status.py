@@ -7,6 +7,7 @@ from waypost._protocol.wire import NodeStatus
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
+from waypost._server.runtime.problems import Shows
 
 
 def status_of(
@@ -15,14 +16,16 @@ def status_of(
     builds: dict[str, Build],
     *,
     names_clients: bool,
+    shows: Shows,
     http_port: int,
     https_port: int,
 ) -> NodeStatus:
     """Return the status of a node.
 
-    Problems that name services or clients are included only if ``names_clients`` is true.
+    Private problems are included only if ``names_clients`` is true. Failing calls are included for
+    the services that ``shows`` accepts.
     """
-    problems = node.problems.current(with_private=names_clients)
+    problems = node.problems.current(with_private=names_clients, shows=shows)
     engine = node.engine.status
     unready_reason = next((each.message for each in problems if each.severity == "critical"), "")
     return NodeStatus(

@@ -12,7 +12,8 @@ problems that they derive from the catalog.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from waypost._protocol.problems import NodeProblem
@@ -21,6 +22,8 @@ log = logging.getLogger("waypost.server")
 
 Source = Callable[[], Iterable[NodeProblem]]
 """A function that returns the current problems of one component. It must be cheap to call."""
+Shows = Callable[[str], bool]
+"""A function that returns True if the reader of the problems may see a service."""
 
 LOG_EVERY_NS: Final = 500_000_000
 """How often the list is checked for changes to log.
@@ -29,6 +32,8 @@ A problem is logged once two consecutive checks have found it, so a normal elect
 """
 STARTING_NS: Final = 3_000_000_000
 """How long a node waits before it logs problems, because its peers may still be starting too."""
+_NAMES_MAX: Final = 5
+"""The maximum number of names in a message, which keeps the message on a few lines."""
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
 
 
@@ -39,6 +44,7 @@ class Problems:
         self._readiness: list[Source] = []
         self._public: list[Source] = []
         self._private: list[Source] = []
+        self._filtered: list[Callable[[Shows], Iterable[NodeProblem]]] = []
         self._log_at_ns = now_ns + STARTING_NS
         self._seen: set[tuple[str, str]] = set()
         self._logged: dict[tuple[str, str], NodeProblem] = {}
@@ -49,6 +55,10 @@ class Problems:
         Set ``is_private`` if the messages name services or clients, which only operators may see.
         """
         (self._private if is_private else self._public).append(source)
+
+    def add_filtered(self, source: Callable[[Shows], Iterable[NodeProblem]]) -> None:
+        """Add a source that reports only on the services that the reader may see."""
+        self._filtered.append(source)
 
     def add_readiness(self, source: Source) -> None:
         """Add a source that may also return critical problems, which make the node unready."""
@@ -69,10 +79,13 @@ class Problems:
         task.add_done_callback(check)
         return task
 
-    def current(self, *, with_private: bool = True) -> list[NodeProblem]:
+    def current(
+        self, *, with_private: bool = True, shows: Shows = lambda _: True
+    ) -> list[NodeProblem]:
         """Return the current problems, the most severe first."""
         private = self._private if with_private else ()
-        problems = _collect((*self._readiness, *self._public, *private))
+        filtered = (partial(source, shows) for source in self._filtered)
+        problems = _collect((*self._readiness, *self._public, *filtered, *private))
         return sorted(problems, key=lambda problem: _ORDER[problem.severity])
 
     def critical(self) -> NodeProblem | None:
@@ -103,6 +116,12 @@ def crashed(name: str, error: BaseException) -> NodeProblem:
         "report the error in its log as a bug."
     )
     return NodeProblem("ComponentDown", "error", message, name)
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join the first few names for a message, and count the others."""
+    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(names[:_NAMES_MAX]) + more
 
 
 def _collect(sources: Iterable[Source]) -> list[NodeProblem]:

@@ -52,7 +52,7 @@ class AsyncCall(HedgedCall[_R]):
         finally:
             if timer is not None:
                 timer.due.pop(check, None)
-            if self._report is not None:
+            if self._report is not None or not self.is_unharmed:
                 self.finish()
 
     def note_total(self, total_s: float) -> None:

@@ -22,6 +22,7 @@ from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_status
 from waypost._balance.pool import KNOWN_S
 from waypost._client.service import StartedCall
+from waypost._client.traffic import PATIENCE_S
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import PIN_HEADER
 from waypost.errors import NoInstance
@@ -83,6 +84,8 @@ class BalancedCall(ABC, Generic[_R]):
     """The response that caused the latest retry, if it is complete and so holds no connection."""
     may_be_outdated = False
     """Whether the call has ended because it could reach none of the instances in the view."""
+    is_unharmed = False
+    """Whether an instance has answered, or the caller has ended the call for its own reasons."""
     _unsent = 0
     _unreached: tuple[Instance, ...] = ()
     """The instances of the attempts that failed before sending, as they were registered then."""
@@ -276,7 +279,7 @@ class BalancedCall(ABC, Generic[_R]):
                 # Keep the attempt in flight, or the instance's connections could be closed.
                 self.follow(response, OpenBody(self.route, started.service.begin(endpoint), None))
             return following
-        now_s = monotonic()
+        now_s, self.is_unharmed = monotonic(), True
         if self.has_open_body(response):
             elapsed_s, report = now_s - started.began_ns / 1e9, None
             if self.is_idempotent:
@@ -307,9 +310,11 @@ class BalancedCall(ABC, Generic[_R]):
         self.may_be_outdated = False
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
+            self.is_unharmed |= monotonic() - self._began_s < PATIENCE_S
             return None
         outcome = self.classify(error)
         if outcome == "client_error":
+            self.is_unharmed = True
             if self.is_response(error):
                 self.end(started, outcome)
             else:
@@ -406,6 +411,9 @@ class BalancedCall(ABC, Generic[_R]):
             return None
 
     def finish(self) -> None:
+        """Count the call if it has failed, and publish its report if it has one."""
+        if not (self.is_unharmed or self.version):
+            self.route.service.count_failed_call()
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s
             has_failed = all(each.error for each in report.attempts)

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from waypost._balance import Outcome
 from waypost._client.service import StartedCall
+from waypost._client.traffic import STREAM_S
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 
@@ -125,6 +126,9 @@ class OpenBody:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
             started.service.count(started, outcome, latency_ns)
+            is_broken = outcome == "failed_after_sending" and not started.is_pinned
+            if is_broken and monotonic_ns() - started.began_ns < STREAM_S * 1e9:
+                started.service.count_failed_call()
             if outcome is None:
                 waited_ns = latency_ns
             self._route.ended.append((started, outcome, waited_ns))

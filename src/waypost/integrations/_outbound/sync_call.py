@@ -126,7 +126,7 @@ class SyncCall(HedgedCall[_R]):
                 self._is_over = True
                 if self._hedge is not None:
                     self._discard_hedge()
-            if self._report is not None:
+            if self._report is not None or not self.is_unharmed:
                 self.finish()
 
     def _begin_own(self, endpoint: TrackedEndpoint) -> StartedCall:

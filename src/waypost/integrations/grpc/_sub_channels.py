@@ -14,6 +14,7 @@ from grpc import StatusCode
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.service import StartedCall
+from waypost._client.traffic import STREAM_S
 from waypost._protocol.host_port import join_host_port
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
@@ -330,10 +331,14 @@ class GrpcCall(BalancedCall[Any]):
             pass
         elif code is None:
             self.release(started, "abandoned")
+            self.is_unharmed = True
         elif code is StatusCode.DEADLINE_EXCEEDED and self.method.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.
             self.end(started, None, code.name)
+            self.is_unharmed = True
         else:
             outcome = self._outcome_of_status(code, details, trailers)
             self.end(started, outcome, "" if outcome in FINAL_OUTCOMES else code.name)
+            is_old_stream = not self.is_timed and monotonic() - self._began_s >= STREAM_S
+            self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
         self.finish()

@@ -25,7 +25,7 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
 
 
@@ -261,6 +261,29 @@ async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPa
 
         assert not received
         assert (await harness.get("traffic"))["is_collected"] == (by != "node")
+
+
+async def test_failing_calls_are_shown_only_to_principals_that_may_resolve_the_service() -> None:
+    grants = {"shop": Grants(resolve=("gone",)), "other": Grants(resolve=("billing",))}
+    async with traffic_harness() as harness:
+        await enforce(harness.server, grants)
+        peer = await harness.peer(token_for("shop"))
+        for counts in (CallCounts(-1, 9), CallCounts()):
+            fault = await peer.fault(peer.request(wire.TRAFFIC, ("", 1, {}, {"gone": counts})))
+            assert fault.code == "invalid"
+        calls = dict.fromkeys(("Gone", "billing"), CallCounts(0, 9))
+        assert (await peer.fault(peer.request(wire.TRAFFIC, ("", 1, {}, calls)))).code == "denied"
+        peer.abort()
+        await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
+
+        assert harness.traffic.call_health.failing == ["gone"]
+        for name, is_shown in {"ann": True, "shop": True, "other": False}.items():
+            status = await harness.get("status", 200, token_for(name))
+            headers = {"authorization": f"Bearer {token_for(name)}"}
+            metrics = (await harness.server.request("/metrics", headers=headers)).text
+            assert ("calls to gone fail" in str(status["problems"])) == is_shown
+            assert ('calls_failing{service="gone"} 1' in metrics) == is_shown
+            assert status["writable"]
 
 
 async def test_reporting_and_reading_follow_the_grants() -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 
 
 async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> None:
@@ -37,3 +37,9 @@ async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> 
         assert {len(identities) for identities in seen.values()} == {len(nodes)}
         for traffic in traffics.values():  # Prometheus adds up the nodes' own counts.
             assert [counts.requests for *_, counts in traffic.store.own_counts()] == [3]
+
+        traffics["d"].report("shop", TrafficReport("shop", 1, {}, {"gone": CallCounts(0, 9)}))
+        await wait_until(
+            lambda: all("calls to gone" in str(each.problems.current()) for each in nodes.values()),
+            "every node reports the failing calls",
+        )

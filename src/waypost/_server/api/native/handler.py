@@ -387,10 +387,13 @@ class RequestHandler:
         report, principal, traffic = decode_report(body), self._principal, self._features.traffic
         validate_report(report)
         services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
+        calls = {validate_service(name): counts for name, counts in report.calls.items()}
         if principal is not None and principal.is_limited:
-            denied = [n for n in services if not may_request(principal.identity, wire.TRAFFIC, n)]
+            names = services | calls
+            denied = [n for n in names if not may_request(principal.identity, wire.TRAFFIC, n)]
         # A grant that was withdrawn must not hide the client's calls to other services.
         report.services = {name: rows for name, rows in services.items() if name not in denied}
+        report.calls = {name: counts for name, counts in calls.items() if name not in denied}
         report.consumer = self._watches.consumer_name(principal, report.consumer[:128])
         traffic.report(principal.identity.name if principal and principal.has_token else "", report)
         for name in denied:

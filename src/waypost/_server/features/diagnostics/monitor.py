@@ -6,14 +6,17 @@ All durations are measured on the monotonic clock, so a jump of the wall clock h
 import os
 from collections import deque
 from collections.abc import Callable, Iterator
-from heapq import nsmallest
 from itertools import islice, repeat
 from statistics import median
 from typing import Final
 
+from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.node_reports import missing_services
+from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
+from waypost._server.runtime.problems import Shows, listed
+from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
 from waypost.model import ServiceName, is_pickable
 
@@ -42,8 +45,8 @@ _SCAN_STEPS: Final = 1_000
 """The number of instances to examine per tick, which takes about 2 ms."""
 _SCAN_PAUSE_TICKS: Final = 10
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
-_NAMES_MAX: Final = 5
-"""The maximum number of service names in a message, which keeps the message on a few lines."""
+_SURVEY_NS: Final = 1_000_000_000
+"""The interval between reviews of all reported calls, which is short compared with any alert."""
 
 
 class RecentIncrease:
@@ -67,18 +70,22 @@ class RecentIncrease:
 class Monitor:
     """Checks a node periodically, and adds the results to the node's problems."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Node, traffic: Traffic) -> None:
+        self._node, self._traffic = node, traffic
+        self._survey_at_ns: int | None = 0
+        """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
         self._down: set[ServiceName] = set()
         self._scan = self._scan_changed()
         node.observers.on_services_changed.append(self._changed.update)
-        node.on_tick.append(self._continue_scan)
+        node.on_tick.extend((self._continue_scan, self._begin_survey))
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
-        node.problems.add(self._check_services, is_private=True)
+        node.problems.add_filtered(self._check_calls)
+        for source in (self._check_services, self._check_disputes):
+            node.problems.add(source, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
         if (count := self._elections.update(self._node.clock())) > ELECTIONS_MAX:
@@ -108,12 +115,39 @@ class Monitor:
 
     def _check_services(self) -> Iterator[NodeProblem]:
         if not self._node.is_cut_off and (down := self._down.union(missing_services(self._node))):
-            more = f" and {len(down) - _NAMES_MAX} more" if len(down) > _NAMES_MAX else ""
             message = (
-                f"There is no usable instance of {', '.join(nsmallest(_NAMES_MAX, down))}{more}. "
+                f"There is no usable instance of {listed(sorted(down))}. "
                 "Run 'waypost history NAME' and 'waypost checks NAME' to see why."
             )
             yield NodeProblem("ServiceDown", "warning", message)
+
+    def _check_calls(self, shows: Shows) -> Iterator[NodeProblem]:
+        if failing := list(filter(shows, self._traffic.call_health.failing)):
+            message = (
+                f"Consumers report that their calls to {listed(failing)} fail. Run 'waypost top "
+                "NAME' and 'waypost history NAME' to see why."
+            )
+            yield NodeProblem("CallsFailing", "error", message)
+
+    def _check_disputes(self) -> Iterator[NodeProblem]:
+        if disputed := self._traffic.call_health.disputed:
+            pairs = [f"from {who or ANYONE} to {service}" for service, who in disputed.items()]
+            message = (
+                f"The calls {listed(pairs)} fail, but those of other identities succeed. Run "
+                "'waypost top NAME' to compare the consumers."
+            )
+            yield NodeProblem("CallsDisputed", "warning", message)
+
+    def _begin_survey(self) -> None:
+        if self._survey_at_ns is not None and self._node.clock() >= self._survey_at_ns:
+            self._survey_at_ns = None
+            scheduler().run(self._survey())
+
+    def _survey(self) -> Iterator[None]:
+        try:
+            yield from self._traffic.judge_calls()
+        finally:
+            self._survey_at_ns = self._node.clock() + _SURVEY_NS
 
     def _continue_scan(self) -> None:
         # Work faster if there is a backlog, so that the set of changed services stays bounded.

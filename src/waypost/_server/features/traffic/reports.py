@@ -20,9 +20,10 @@ from waypost._protocol.traffic import (
     TrafficReport,
 )
 from waypost._server.catalog.state import Catalog
+from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
 from waypost._server.registry.peer_interfaces import PeerChannels
-from waypost._server.runtime.chunking import at_once, cooperatively, in_slices
+from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 
@@ -88,6 +89,7 @@ class Traffic:
         # Start from the wall clock, so that the slots of all nodes begin at the same times.
         self._offset_s = wall_ms() / 1000 - clock() / 1e9
         self.store = TrafficStore(self._now_s())
+        self.call_health = CallHealth()
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
@@ -96,6 +98,10 @@ class Traffic:
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
+
+    def judge_calls(self) -> Steps[None]:
+        """Bring ``call_health`` up to date."""
+        return self.call_health.judge(self._now_s())
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s
@@ -120,7 +126,7 @@ class Traffic:
         size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
         self._own_rows += size
         self._rows_by_identity[identity] += size
-        if report.services:
+        if report.services or report.calls:
             self._unrelayed.append(_Relayed(identity, now_s, report))
             self._unrelayed_rows += size
             if self._unrelayed_rows >= _RELAYED_ROWS_MAX:
@@ -183,6 +189,9 @@ class Traffic:
             for callback in self.on_counts:
                 callback(reporter.identity, name, by_version)
             size += 2 * len(by_version)
+        for name, calls in report.calls.items():
+            self.call_health.add(reporter.identity, name, calls, ended_s)
+        size += len(report.calls)
         self._rows += size
         return size
 
@@ -236,6 +245,15 @@ def validate_report(report: TrafficReport) -> None:
         raise Invalid(
             f"The period is {report.period_ms} ms. Send the time since the first attempt.",
             field="period_ms",
+        )
+    if len(report.calls) > ROWS_PER_REPORT_MAX or not all(
+        min(each.answered, each.failed) >= 0 and 0 < each.answered + each.failed <= _REQUESTS_MAX
+        for each in report.calls.values()
+    ):
+        raise Invalid(
+            f"The counts of calls are out of range. Report 1 to {_REQUESTS_MAX} calls each for at "
+            f"most {ROWS_PER_REPORT_MAX} services per frame.",
+            field="calls",
         )
     for rows in report.services.values():
         for row in rows:

@@ -127,27 +127,40 @@ class StoredService:
         self.summary: tuple[int, TrafficSummary | None] = (0, None)
 
 
-class _Rows:
-    """A limit on the sums of a slot. Its second half is for identities with few sums."""
+class RowLimit:
+    """A limit on the rows of a table. Its second half is for identities with few rows."""
 
     def __init__(self) -> None:
         self._count = 0
         self._by_identity = Counter[str]()
 
-    def create(self, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
+    def take(self, identity: str) -> bool:
+        """Count a new row of an identity. Return False if there is no room for it."""
         if 2 * self._count >= ROWS_MAX:
             share = ROWS_MAX / 2 / (len(self._by_identity) + 1)
             if self._count >= ROWS_MAX or self._by_identity[identity] >= share:
-                return None
+                return False
         self._count += 1
         self._by_identity[identity] += 1
-        return table.setdefault(key, Sums())
+        return True
+
+    def give_back(self, identity: str) -> None:
+        self._count -= 1
+        self._by_identity[identity] -= 1
+        if not self._by_identity[identity]:
+            del self._by_identity[identity]
+
+    def used_by(self, identity: str) -> int:
+        return self._by_identity[identity]
+
+    def create(self, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
+        return table.setdefault(key, Sums()) if self.take(identity) else None
 
 
 class _OpenSlot:
     def __init__(self) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
-        self.version_rows, self.detail_rows = _Rows(), _Rows()
+        self.version_rows, self.detail_rows = RowLimit(), RowLimit()
 
 
 class Reporter(NamedTuple):

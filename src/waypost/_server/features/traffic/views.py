@@ -134,7 +134,9 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     async for name in cooperatively(list(traffic.store.services)):
         if traffic.store.is_disputed(name) and shows(name):
             samples["disputed"].append(({"service": name}, 1))
+    failing = filter(shows, traffic.call_health.failing)
     return [
+        metric("waypost_traffic_calls_failing", [({"service": name}, 1) for name in failing]),
         metric("waypost_traffic_requests_total", samples["requests"]),
         metric("waypost_traffic_errors_total", samples["errors"]),
         metric("waypost_traffic_client_errors_total", samples["client_errors"]),

@@ -41,6 +41,7 @@ from waypost._protocol.wire import (
     Outcomes,
 )
 from waypost._server.catalog.instances import INCARNATION_MAX
+from waypost._server.catalog.permissions import may_request
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
@@ -408,12 +409,15 @@ class NodeRegistry:
         Warnings about other clients are included only if the principal may inspect all services.
         """
         principal = principal or PRINCIPAL.get()
-        may_see_details = principal is None or not principal.is_limited or principal.may_inspect("")
+        limited = None
+        if principal is not None and principal.is_limited and not principal.may_inspect(""):
+            limited = principal.identity
         return status_of(
             self.node,
             self._sites,
             self.cluster_version.builds(),
-            names_clients=may_see_details,
+            names_clients=limited is None,
+            shows=lambda name: limited is None or may_request(limited, wire.RESOLVE, name),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
         )

@@ -63,6 +63,7 @@ function banner() {
   }
   if (status.unready_reason) return [refused, status.unready_reason];
   const failure = status.problems.find((each) => each.severity !== "warning");
+  if (failure?.kind === "CallsFailing") return [t("Calls are failing", "调用正在失败"), failure.message];
   if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
   return staleView ? [t("This page is out of date", "此页面已过时"), `${retrying(drawnMs)} (${staleView.message})`] : [];
 }

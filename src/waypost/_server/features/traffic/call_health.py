@@ -1,0 +1,130 @@
+"""Finds the services whose calls fail, from the calls that consumers report.
+
+The unit is the call and not the attempt, so a retry that succeeds is no failure. As in
+``majority``, each identity has one vote, whatever its volume:
+
+- A service is *disputed* if the calls of one identity fail, and those of another succeed. One
+  tenant can create many identities, so they count as one against those of other tenants.
+- Otherwise, a service is *failing* if the calls of any identity fail.
+
+One tenant can therefore neither make a service fail that others use, nor clear it of suspicion.
+
+A vote rests on the identity's latest calls, however old they are, and lasts until its next report
+is overdue. A quiet service is therefore judged like a busy one, only later.
+"""
+
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from waypost._protocol.traffic import REPORT_S, CallCounts
+from waypost._protocol.trust_rules import tenant_of
+from waypost._server.features.traffic.store import RowLimit
+from waypost._server.runtime.chunking import Steps
+from waypost.model import ServiceName
+
+FAILED_MIN: Final = 5
+"""The number of failed calls that an identity needs to vote against a service. Fewer are noise."""
+FAILED_SHARE: Final = 0.25
+"""The share of an identity's calls that must fail.
+
+One broken instance of three exceeds it, but the first steps of a rollout do not.
+"""
+_LATEST_S: Final = 2 * REPORT_S
+"""The period whose calls always count. It covers two reports of each of an identity's processes."""
+_PERIODS_MAX: Final = 8
+"""The number of periods that are retained, which suffices if each has a single call."""
+VOTE_MIN_S: Final = 20.0
+"""How long a vote lasts at least, which is more than the longest interval between reports."""
+VOTE_MAX_S: Final = 120.0
+"""How long a vote lasts at most, so that a consumer that has stopped is soon ignored."""
+FORGET_S: Final = 600.0
+"""How long the calls of an idle identity are retained, so that rare failures can add up."""
+LISTED_MAX: Final = 500
+"""The maximum number of failing services, and of disputed ones. Each is a series of a metric."""
+
+
+class _Period(NamedTuple):
+    began_s: float
+    answered: int
+    failed: int
+
+
+class _Vote:
+    """The latest calls of one identity to one service."""
+
+    __slots__ = ("has_answers", "is_failing", "periods", "until_s")
+
+    def __init__(self) -> None:
+        self.periods: list[_Period] = []
+        self.is_failing = self.has_answers = False
+        self.until_s = 0.0
+
+    def add(self, counts: CallCounts, now_s: float) -> None:
+        periods, period = self.periods, _Period(now_s, counts.answered, counts.failed)
+        # Reports come slightly early or late, so a period is shorter than their interval.
+        if periods and now_s - periods[-1].began_s < REPORT_S / 2:
+            began_s, answered, failed = periods.pop()
+            period = _Period(began_s, answered + counts.answered, failed + counts.failed)
+        periods.append(period)
+        del periods[:-_PERIODS_MAX]
+        gap_s = max((b.began_s - a.began_s for a, b in pairwise(periods)), default=0)
+        self.until_s = now_s + min(max(VOTE_MIN_S, 2 * gap_s), VOTE_MAX_S)
+        self._decide(now_s)
+
+    def _decide(self, now_s: float) -> None:
+        answered = failed = 0
+        self.has_answers = False
+        for period in reversed(self.periods):
+            if now_s - period.began_s < _LATEST_S:
+                self.has_answers |= period.answered > 0
+            elif not failed or answered + failed >= FAILED_MIN / FAILED_SHARE:
+                break
+            answered, failed = answered + period.answered, failed + period.failed
+        self.is_failing = failed >= max(FAILED_MIN, FAILED_SHARE * (answered + failed))
+
+
+class CallHealth:
+    """The votes of all identities. Times are in seconds, on a clock that never jumps."""
+
+    def __init__(self) -> None:
+        self.failing: list[ServiceName] = []
+        """The failing services, as of the latest ``judge``."""
+        self.disputed: dict[ServiceName, str] = {}
+        """The disputed services, each with an identity whose calls fail."""
+        self._votes: dict[ServiceName, dict[str, _Vote]] = {}
+        self._limit = RowLimit()
+
+    def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
+        """Add the calls of a validated report."""
+        vote = self._votes.get(service, {}).get(identity)
+        if vote is None:
+            if not self._limit.take(tenant_of(identity)):
+                return
+            vote = self._votes.setdefault(service, {})[identity] = _Vote()
+        vote.add(counts, now_s)
+
+    def judge(self, now_s: float) -> Steps[None]:
+        """Update ``failing`` and ``disputed``, and forget the identities that no longer call."""
+        failing, disputed = list[tuple[int, ServiceName]](), list[tuple[int, ServiceName, str]]()
+        for service, votes in list(self._votes.items()):
+            against, accusers, defenders = list[str](), set[str](), set[str]()
+            for identity, vote in list(votes.items()):
+                if now_s - vote.periods[-1].began_s > FORGET_S:
+                    del votes[identity]
+                    self._limit.give_back(tenant_of(identity))
+                elif now_s < vote.until_s and vote.is_failing:
+                    against.append(identity)
+                    accusers.add(tenant_of(identity))
+                elif now_s < vote.until_s and vote.has_answers:
+                    defenders.add(tenant_of(identity))
+                yield
+            if not votes:
+                del self._votes[service]
+            # A tenant that reports many names must not displace the services of the others.
+            rank = min(map(self._limit.used_by, accusers), default=0)
+            if len(accusers) == 1 and (defenders if len(against) == 1 else defenders - accusers):
+                disputed.append((rank, service, against[0]))
+            elif against:
+                failing.append((rank, service))
+        self.failing = [service for _, service in sorted(failing)[:LISTED_MAX]]
+        self.disputed = {service: who for _, service, who in sorted(disputed)[:LISTED_MAX]}

@@ -1,0 +1,101 @@
+"""When the reported calls make a service failing or disputed."""
+
+import random
+
+import pytest
+
+from waypost._protocol.traffic import CallCounts
+from waypost._server.features.traffic import call_health, store
+from waypost._server.features.traffic.call_health import FORGET_S, VOTE_MIN_S, CallHealth
+from waypost._server.runtime.chunking import at_once
+
+GOOD, BAD = CallCounts(100, 0), CallCounts(0, 100)
+
+
+class Reports:
+    """The calls to "orders" on a fake clock."""
+
+    def __init__(self) -> None:
+        self.health, self.now_s = CallHealth(), 0.0
+
+    def run(self, rounds: int = 1, every_s: float = 5, **reported: CallCounts) -> list[str]:
+        """Let each identity repeat a report, and return the state just before each next round."""
+        states: list[str] = []
+        for _ in range(rounds):
+            for identity, counts in reported.items():
+                self.health.add(identity, "orders", counts, self.now_s)
+            self.now_s += every_s
+            at_once(self.health.judge(self.now_s))
+            is_failing = "orders" in self.health.failing
+            states.append("failing" if is_failing else self.health.disputed.get("orders", "ok"))
+        return states
+
+
+def test_busy_service_fails_and_recovers_within_two_reports() -> None:
+    reports = Reports()
+
+    assert reports.run(20, shop=GOOD) == ["ok"] * 20
+    assert reports.run(20, shop=BAD) == ["failing"] * 20
+    assert reports.run(3, shop=GOOD) == ["failing", "ok", "ok"]
+
+
+@pytest.mark.parametrize("every_s", [10, 45, 100])
+def test_quiet_service_fails_without_flapping_until_a_call_succeeds(every_s: int) -> None:
+    reports = Reports()
+    reports.run(20, every_s, shop=CallCounts(1, 0))
+
+    assert reports.run(10, every_s, shop=CallCounts(0, 1)) == ["ok"] * 4 + ["failing"] * 6
+    assert reports.run(1, every_s, shop=CallCounts(1, 0)) == ["ok"]
+
+
+@pytest.mark.parametrize(("calls", "share"), [(1, 0.05), (100, 0.05), (100, 0.1)])
+def test_small_share_of_failures_is_tolerated(calls: int, share: float) -> None:
+    reports, rng = Reports(), random.Random(1)
+    for _ in range(500):
+        failed = sum(rng.random() < share for _ in range(calls))
+        assert reports.run(shop=CallCounts(calls - failed, failed)) == ["ok"]
+
+
+def test_vote_of_a_consumer_that_has_stopped_ends() -> None:
+    reports = Reports()
+    reports.run(5, shop=BAD)
+    assert reports.run(every_s=VOTE_MIN_S) == ["ok"]
+
+    reports.run(5, idle=GOOD)
+    assert reports.run(5, new=BAD) == ["new", "new", "failing", "failing", "failing"]
+
+
+def test_one_identity_cannot_outweigh_the_others() -> None:
+    few_good, few_bad = CallCounts(1, 0), CallCounts(0, 5)
+    many_good, many_bad = CallCounts(10**8, 0), CallCounts(0, 10**8)
+
+    assert Reports().run(shop=few_good, evil=many_bad) == ["evil"]
+    assert Reports().run(shop=few_bad, evil=many_good) == ["shop"]
+    assert Reports().run(shop=few_bad, web=few_bad, a=GOOD, b=GOOD, c=GOOD) == ["failing"]
+
+
+def test_identities_of_one_trust_rule_count_as_one_against_other_tenants() -> None:
+    assert Reports().run(1, 5, **{"a@evil": BAD, "b@evil": BAD, "shop": GOOD}) == ["a@evil"]
+    assert Reports().run(1, 5, **{"a@prod": BAD, "b@prod": BAD, "c@prod": GOOD}) == ["failing"]
+
+
+def test_quiet_consumer_contradicts_between_its_calls() -> None:
+    reports = Reports()
+    reports.run(3, 45, shop=CallCounts(1, 0))
+
+    assert reports.run(5, evil=BAD) == ["evil"] * 5
+
+
+def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "ROWS_MAX", 20)
+    monkeypatch.setattr(call_health, "LISTED_MAX", 3)
+    reports = Reports()
+    for number in range(100):
+        reports.health.add("evil", f"a{number}", BAD, 0)
+
+    reports.run(shop=BAD)
+    assert reports.health.failing == ["orders", "a0", "a1"]
+    assert len(reports.health._votes) == 11
+
+    reports.run(every_s=FORGET_S)
+    assert (reports.health._votes, reports.health._limit.used_by("evil")) == ({}, 0)
