@@ -32,7 +32,9 @@ class Group:
     def __init__(self, policy: Policy, affinity: Affinity | None, random: Rng) -> None:
         self.policy, self.affinity, self._random = policy, affinity, random
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
-        """The healthy instances."""
+        """The healthy instances, or the suspect ones if none is healthy."""
+        self.spares: tuple[TrackedEndpoint, ...] = ()
+        """The other suspect instances of a version, which receive only retries."""
         self.expected: Sequence[TrackedEndpoint] = ()
         """The instances that should be serving, whether or not they are healthy."""
         self.preferred: tuple[TrackedEndpoint, ...] = ()
@@ -65,6 +67,12 @@ class Group:
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
     ) -> TrackedEndpoint | None:
         """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
+        spares = (e for e in self.spares if e.id not in skipped and e.returns_ns <= now_ns)
+        return self._untried(skipped, digest, now_ns) or next(spares, None)
+
+    def _untried(
+        self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
+    ) -> TrackedEndpoint | None:
         if digest is not None and self.affinity is not None:
             ranked = self.affinity.ranking.of(digest)
             usable = (

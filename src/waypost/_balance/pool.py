@@ -1,14 +1,15 @@
 """The pool, which picks an instance of one service for each call.
 
-``replace`` filters out drained, unhealthy and suspect instances ahead of time, so ``pick`` only has
-to choose. A pick without a key never reads the clock. Time-dependent state, such as ejections and
-slow start, is updated when a call ends.
+``replace`` filters out drained, unhealthy and unused suspect instances ahead of time, so ``pick``
+only has to choose. A pick without a key never reads the clock. Time-dependent state, such as
+ejections and slow start, is updated when a call ends.
 
 If the service has a routing rule, a pick first chooses the version (``routing``), and the policy
 then chooses within that version's group of instances (``group``).
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import product
 from typing import NoReturn
 
 from waypost._balance import outliers, overload
@@ -26,9 +27,10 @@ from waypost._balance.refusal import why_none, why_not_pinned, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.preference import resolvable
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance
-from waypost.model import InstanceId, Record, ServiceName, resolvable
+from waypost.model import InstanceId, Record, ServiceName
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update from the registry.
@@ -67,8 +69,7 @@ class ServicePool:
     Attributes:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
             while it is registered with the same incarnation.
-        serving: The endpoints that a call can reach unless it is pinned. These are all endpoints,
-            except those whose version has no share.
+        serving: The endpoints that a call can reach unless it is pinned, including its retries.
         allows_pinning: Whether the routing rule lets a call select its version.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
@@ -130,7 +131,7 @@ class ServicePool:
         self._known = known
         expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
-        self.endpoints = tuple(known[record.instance.id] for record in resolvable(records))
+        self.endpoints = tuple(known[record.instance.id] for record in resolvable(records, rule))
         critical = [each for each in expected if each.record.health == "critical"]
         if self._panics and 2 * len(critical) > len(expected):
             self.endpoints = tuple(expected)
@@ -216,16 +217,17 @@ class ServicePool:
             NoInstance: No untried instance is available.
             Invalid: A key was passed, but the policy is not "affinity".
         """
-        digest, versions, now_ns = self._digest(key), self._routing.versions, self._clock()
-        if versions and tried and not (version and self.allows_pinning):
-            groups = versions.for_retry(filter(None, map(self.find, tried)), digest, self._random)
+        digest, now_ns = self._digest(key), self._clock()
+        if tried and self.serving and not (version and self.allows_pinning):
+            tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
         else:
-            groups = [self._first_group(digest, version)]
-        for skipped in (avoided.union(tried), tried) if avoided else (tried,):
-            for at_ns in (now_ns, NEVER):  # At ``NEVER``, every ejection has ended.
-                for group in groups:
-                    if endpoint := group.pick_except(skipped, digest, at_ns):
-                        return endpoint
+            tiers = [[self._first_group(digest, version)]]
+        skips = (avoided.union(tried), tried) if avoided else (tried,)
+        # At ``NEVER``, every ejection has ended.
+        for groups, skipped, at_ns in product(tiers, skips, (now_ns, NEVER)):
+            for group in groups:
+                if endpoint := group.pick_except(skipped, digest, at_ns):
+                    return endpoint
         raise NoInstance(
             f"This call has already tried all {len(self.reachable(version))} available instances "
             f"of {self._service}. Report the last failure, or try again later."
@@ -243,7 +245,7 @@ class ServicePool:
         if not (version and self.allows_pinning):
             return self.serving
         group = self._routing.groups.get(version)
-        return group.endpoints if group else ()
+        return group.endpoints + group.spares if group else ()
 
     def _digest(self, key: AffinityKey | None) -> bytes | None:
         if key is None:

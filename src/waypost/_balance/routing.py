@@ -2,7 +2,8 @@
 
 Invariants:
 
-- A version without a share receives only pinned calls, unless no version with a share is healthy.
+- Calls follow the order of ``_protocol.preference``. A first attempt goes to the best tier of
+  versions. A retry leaves a tier only if it has tried all of its instances, and all are suspect.
 - During a rollout, only the registry's health states take a version's share away. Otherwise, a
   consumer would avoid a bad version, and the rollout would not see its failures.
 - A group is published only after its policy has instances, and a published ``Versions`` object is
@@ -20,7 +21,9 @@ from waypost._balance.group import Group
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import PolicyName, create_policy
 from waypost._balance.split import Split, golden_sequence
+from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
+from waypost.model import is_resolvable
 
 _ATTEMPTS_PER_VERSION: Final = 2
 """The number of failed attempts after which a call prefers the other versions.
@@ -31,7 +34,7 @@ a small canary. With the default of three attempts, the last one still escapes a
 
 
 class Versions:
-    """The healthy versions of a service that has a routing rule, and their current shares."""
+    """The usable versions of a service that has a routing rule, and their current shares."""
 
     def __init__(
         self, rule: RoutingRule, groups: Mapping[str, Group], points: Iterator[int], now_ns: int
@@ -75,15 +78,17 @@ class Routing:
         self._rule: RoutingRule | None = None
         self._points: Iterator[int] | None = None
         self._whole = self._new_group()
-        """All instances. The group is used only while no split applies."""
+        """The instances of the best tier. The group is used only if that tier has no shares."""
         self.groups: dict[str, Group] = {}
-        """The instances of each healthy version, if there is a rule."""
+        """The instances of each usable version, if there is a rule."""
         self._next_groups: dict[str, Group] = self.groups
         """The groups that the next ``share_out`` publishes."""
         self.versions: Versions | None = None
-        """The split, or None if there is no rule or no version with a share is healthy."""
+        """The split, or None if there is no rule or no version with a share is usable."""
+        self._lower_tiers: list[list[Group]] = []
+        """The tiers that a retry may use after the best one."""
         self.serving: tuple[TrackedEndpoint, ...] = ()
-        """The healthy instances, except those whose version has no share."""
+        """The instances that the attempts of a call can reach, unless it is pinned."""
         self._preferred: tuple[TrackedEndpoint, ...] = ()
 
     def _new_group(self) -> Group:
@@ -92,40 +97,63 @@ class Routing:
 
     def replace(
         self,
-        healthy: tuple[TrackedEndpoint, ...],
+        usable: tuple[TrackedEndpoint, ...],
         expected: Sequence[TrackedEndpoint],
         rule: RoutingRule | None,
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``share_out``."""
-        self._whole.endpoints, self._whole.expected = healthy, expected
         self._rule, self._next_groups = rule, {}
-        if rule is None:
-            return
-        members: dict[str, list[TrackedEndpoint]] = {}
-        for endpoint in expected:
-            members.setdefault(endpoint.instance.version, []).append(endpoint)
-        usable = set(healthy)
-        for version, some in members.items():
-            if endpoints := tuple(each for each in some if each in usable):
-                group = self._next_groups[version] = self.groups.get(version) or self._new_group()
-                group.endpoints, group.expected = endpoints, some
+        if rule is not None and usable:
+            members: dict[str, list[TrackedEndpoint]] = {}
+            for endpoint in expected:
+                members.setdefault(endpoint.instance.version, []).append(endpoint)
+            used = set(usable)
+            for version, some in members.items():
+                endpoints = tuple(each for each in some if each in used)
+                spares = tuple(e for e in some if e not in used and is_resolvable(e.record))
+                if not endpoints:  # Pinned calls and retries can still reach the version.
+                    endpoints, spares = spares, ()
+                if endpoints:
+                    group = self.groups.get(version) or self._new_group()
+                    group.endpoints, group.spares, group.expected = endpoints, spares, some
+                    self._next_groups[version] = group
+            best = set(tiers_of(rule, self._next_groups)[0])
+            usable = tuple(each for each in usable if each.instance.version in best)
+            expected = [each for each in expected if each.instance.version in best]
+        self._whole.endpoints, self._whole.expected = usable, expected
 
     def share_out(self, now_ns: int) -> int:
         """Update the shares, publish the groups, and return the time of the next update."""
         groups, rule, whole = self._next_groups, self._rule, self._whole
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
+        serving = whole.endpoints
         if rule and (shares := rule.shares_among(groups)):
             self._points = self._points or golden_sequence(self._random)
             self.versions = versions = Versions(rule, groups, self._points, now_ns)
             for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
                 endpoint.why = f"ejected because {endpoint.why_ejected}"
-            self.serving = tuple(e for e in whole.endpoints if e.instance.version in shares)
+            serving += tuple(each for version in shares for each in groups[version].spares)
             self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
         else:
             dues_ns.append(whole.share_out(self._zone, now_ns))
-            self.versions, self.serving, self._preferred = None, whole.endpoints, whole.preferred
-        self.groups = groups
+            self.versions, self._preferred = None, whole.preferred
+        lower_tiers: list[list[Group]] = []
+        for tier in tiers_of(rule, groups)[1:]:
+            if not all(each.record.suspect for each in serving):
+                break
+            lower = sorted((groups[v] for v in tier), key=lambda g: g.endpoints[0].record.suspect)
+            lower_tiers.append(lower)
+            serving += tuple(each for group in lower for each in group.endpoints + group.spares)
+        self.groups, self._lower_tiers, self.serving = groups, lower_tiers, serving
         return min(dues_ns)
+
+    def for_retry(
+        self, tried: Iterable[TrackedEndpoint], digest: bytes | None
+    ) -> list[list[Group]]:
+        """Return the groups that a retry may use, by tier and beginning with the best."""
+        versions = self.versions
+        best = versions.for_retry(tried, digest, self._random) if versions else [self._whole]
+        return [best, *self._lower_tiers]
 
     @property
     def allows_pinning(self) -> bool:
@@ -162,11 +190,12 @@ class Routing:
         if self.versions and self.versions.is_rollout:
             group = self.groups.get(endpoint.instance.version)
             return (group.endpoints, group.preferred) if group else ((), ())
-        return self.serving, self._preferred
+        return self._whole.endpoints, self._preferred
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
-        """Return the reason why a healthy instance's version receives no calls, or ""."""
+        """Return the reason why a usable instance's version receives no calls, or ""."""
         versions, version = self.versions, endpoint.instance.version
-        if versions is None or version in versions.split.shares:
-            return ""
-        return endpoint.why if version in versions.ejected else f"version {version!r} has no share"
+        if versions and version in versions.ejected:
+            return endpoint.why
+        is_used = version in tiers_of(self._rule, [version, *self.groups])[0]
+        return "" if is_used else f"version {version!r} has no share"

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -12,9 +13,17 @@ from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.terminal import echo, warn
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.routing import PIN_HEADER, Split, rollout_text, shares_text, split_of
+from waypost._protocol.preference import resolvable, tiers_of
+from waypost._protocol.routing import (
+    PIN_HEADER,
+    RoutingRule,
+    Split,
+    rollout_text,
+    shares_text,
+    split_of,
+)
 from waypost.errors import did_you_mean
-from waypost.model import is_pickable, validate_service
+from waypost.model import Record, is_pickable, validate_service
 
 
 def _share(text: str) -> tuple[str, float]:
@@ -107,7 +116,8 @@ async def _list(registry: "waypost.Registry") -> None:
 async def _show(registry: "waypost.Registry", name: str) -> None:
     splits = (await registry.splits(name)).splits
     shown = splits[0] if splits else split_of(validate_service(name), None)
-    healthy = await healthy_by_version(registry, name)
+    records = await _records_of(registry, name)
+    healthy = _count_healthy(records)
     if not output.is_for_people():
         output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
     elif not splits:
@@ -122,7 +132,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
             notes.append(f"Set by the {rollout_text(shown.rollout)}")
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows, *notes)
     if healthy:
-        _warn_of_unserved(shown, healthy)
+        _warn_of_unserved(shown, records)
     else:
         names = [each.shown_service for each in (await registry.services()).services]
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
@@ -130,23 +140,44 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
 
 async def healthy_by_version(registry: "waypost.Registry", name: str) -> Counter[str]:
     """Return the number of healthy instances of each registered version, which may be 0."""
-    healthy = Counter[str]()
+    return _count_healthy(await _records_of(registry, name))
+
+
+async def _records_of(registry: "waypost.Registry", name: str) -> Sequence[Record]:
     try:
-        records = (await registry.resolve(name, health="any")).records
+        return (await registry.resolve(name, health="any")).records
     except MissingSites:
-        return healthy
+        return ()
+
+
+def _count_healthy(records: Sequence[Record]) -> Counter[str]:
+    healthy = Counter[str]()
     for record in records:
         healthy[record.instance.version] += is_pickable(record)
     return healthy
 
 
-def _warn_of_unserved(shown: Split, healthy: Counter[str]) -> None:
+def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
+    rule, healthy = RoutingRule(shown.shares), _count_healthy(records)
+    usable = sorted({record.instance.version for record in resolvable(records, rule)})
     wanted = [version for version, share in shown.shares.items() if share]
-    if unserved := [version for version in wanted if not healthy[version]]:
+    for version in wanted:
+        if version in usable and not healthy[version]:
+            warn(
+                f"Version {version!r} has only suspect instances, which keep its share while they "
+                "respond. Check their connection to the registry."
+            )
+    if unserved := [version for version in wanted if version not in usable]:
         effect = "The other versions receive that share"
         if unserved == wanted:
             effect = "Calls ignore the split"
+            if len(tiers := tiers_of(rule, usable)) > 1:
+                effect = f"Calls go to version {_either(tiers[0])}"
         warn(
-            f"No healthy instance has version {' or '.join(map(repr, unserved))}. {effect} until "
+            f"No healthy instance has version {_either(unserved)}. {effect} until "
             f"one does. The registered versions are {', '.join(map(repr, sorted(healthy)))}."
         )
+
+
+def _either(versions: list[str]) -> str:
+    return " or ".join(map(repr, versions))

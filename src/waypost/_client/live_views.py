@@ -28,7 +28,7 @@ from waypost._balance.explanation import Choice
 from waypost._client.channel import CACHE_AFTER_S, Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
-from waypost._client.last_resort import LastResort
+from waypost._client.last_resort import LOAD_WAIT_S, LastResort
 from waypost._client.node_progress import POLL, NodeProgress
 from waypost._client.service_cache import (
     CachedService,
@@ -135,6 +135,8 @@ class LiveView:
         self._waiting_since: float | None = None
         """The event loop time since which the view has been waiting for a node to catch up."""
         self._saved_at = 0.0
+        self._expired: list[Record] = []
+        """The expired instances that are in use, for the cache."""
         self._hold: asyncio.TimerHandle | None = None
         """The timer that removes stale instances after the registry has lost its data."""
 
@@ -206,6 +208,14 @@ class LiveView:
         while self.watch_id and (self._parts or self.view.source != "follower"):
             await self._changed.wait()
 
+    async def last_resort_loaded(self) -> None:
+        """Wait until the subscribers have the instances that expired before they subscribed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOAD_WAIT_S):
+                while self.last_resort.is_loading:
+                    await self._changed.wait()
+        self.settle(at_any_cost=True)
+
     async def _wait_for_response(self) -> None:
         channel = self._views.channel
         # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
@@ -241,6 +251,8 @@ class LiveView:
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
             self.rule = self._views.cache.rule_of(known)
             self._notify(self.view.load(known.cluster, records, source))
+            if time.time() * 1000 < known.as_of_ms + wire.EXPIRED_MS:
+                self.last_resort.recall(known.expired)
 
     # Connection events
 
@@ -451,10 +463,12 @@ class LiveView:
         began = loop.time()
         for refresh in self.refreshes:
             refresh()
-        was_checking = self.last_resort.is_checking
+        was_busy = self.last_resort.is_checking or self.last_resort.is_loading
         self.last_resort.stop_if_unneeded()
-        if was_checking and not self.last_resort.is_checking:
+        if was_busy:
             self._notify_followers([])
+        if self._expired != (expired := list(self.last_resort.usable.values())):
+            self._expired, self._saved_at = expired, 0.0
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
         self._save(began + took_s)
@@ -489,7 +503,7 @@ class LiveView:
         known = self._views.cache.known(
             self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
-        return replace(known, rule=self.rule, is_rule_known=True)
+        return replace(known, rule=self.rule, is_rule_known=True, expired=self._expired)
 
 
 class LiveViews:

@@ -529,7 +529,8 @@ class Registry:
         Args:
             service: The service name, such as "orders" or "team-a/orders".
             health: The health state to match. The default, "resolvable", returns the healthy
-                instances, or the suspect ones if none is healthy. "any" returns all.
+                instances, or the suspect ones if none is healthy. Under a split, this applies to
+                each version with a share. "any" returns all.
             tags: Only return instances that have all of these tags.
             zone: Only return instances in this zone.
             version: Only return instances with this version.
@@ -758,15 +759,16 @@ class Registry:
         if live_view is not None:
             view = live_view.view
             source: Source = "disk" if view.source == "disk" else "cache"
-            return ResolveResult(
-                tuple(select(view.records.values(), query)), view.revision, live_view.age_s, source
-            )
+            records = select(view.records.values(), query, live_view.rule)
+            return ResolveResult(tuple(records), view.revision, live_view.age_s, source)
         recalled = self._cache.recall(service)
         if recalled is None:
             return None
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
-        return ResolveResult(tuple(select(known.records, query)), 0, age, source)
+        has_suspects = any(each.suspect for each in known.records)  # The rule may be on disk.
+        records = select(known.records, query, self._cache.rule_of(known) if has_suspects else None)
+        return ResolveResult(tuple(records), 0, age, source)
 
 
 def core_of(registry: Registry) -> ClientCore:

@@ -27,7 +27,6 @@ from waypost._balance import (
     ServicePool,
     TrackedEndpoint,
 )
-from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
@@ -277,6 +276,8 @@ class LiveService:
     async def _catch_up(self, time_left_s: float) -> None:
         await self._pauses.catch_up(time_left_s)
         self.live_view.settle(at_any_cost=True)
+        if not self._has_caught_up:
+            await self.live_view.last_resort_loaded()
         await self.live_view.stored()
 
     def _note_caught_up(self) -> None:
@@ -363,13 +364,32 @@ class LiveService:
         """End the call of a ``with`` block, which has raised ``error`` or has succeeded."""
         is_failure = isinstance(error, Exception)
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
-        elapsed_ns = self.end(started, "success" if error is None else outcome)
+        # The timeout errors of the client libraries have no common base class.
+        is_silent = isinstance(error, ConnectionError) or "Timeout" in type(error).__name__
+        elapsed_ns = self.end(
+            started,
+            "success" if error is None else outcome,
+            has_response=is_failure and not is_silent,
+        )
         if is_failure or (error is not None and elapsed_ns >= PATIENCE_S * 1e9):
             self.count_failed_call()
 
-    def end(self, started: "StartedCall", outcome: Outcome | None, *, is_timed: bool = True) -> int:
-        """Count a call, pass its outcome to the pool, and return its duration in nanoseconds."""
-        elapsed_ns = self.learn(started, outcome)
+    def end(
+        self,
+        started: "StartedCall",
+        outcome: Outcome | None,
+        *,
+        is_timed: bool = True,
+        has_response: bool = False,
+    ) -> int:
+        """Count a call, pass its outcome to the pool, and return its duration in nanoseconds.
+
+        ``has_response`` states that the instance has responded, although the call may have failed.
+        """
+        elapsed_ns, endpoint = self.learn(started, outcome), started.endpoint
+        if endpoint.is_out and endpoint.record.suspect and not has_response:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
         self.count(started, outcome, elapsed_ns if is_timed else None)
         return elapsed_ns
 
@@ -391,9 +411,6 @@ class LiveService:
                 self.pool.abandon(endpoint, elapsed_ns)
             else:
                 self.pool.finish(endpoint, elapsed_ns, outcome)
-        if outcome != "success" and endpoint.is_out and endpoint.record.why == WHY_LAST_RESORT:
-            with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
         return elapsed_ns
 
     def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
@@ -413,7 +430,7 @@ class LiveService:
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
-            self.live_view.last_resort.records_for(self, self._query, is_needed=False)
+            self.live_view.last_resort.forget(self)
         return self.is_released
 
     def _weigh(self, weights: dict[str, float]) -> None:
@@ -428,14 +445,11 @@ class LiveService:
         """Update the records and the pool from the view."""
         registered = self.live_view.view.records.values()
         records = tuple(select(registered, self._query))
-        expired = self.live_view.last_resort.records_for(self, self._query, is_needed=not records)
+        rule = self._rule_for(records)
+        candidates = self.live_view.last_resort.records_for(self, self._query, records, rule)
         with self._lock:
             self.records = records
-            self.pool.replace(
-                records or expired,
-                excluded=len(registered) - len(records),
-                rule=self._rule_for(records),
-            )
+            self.pool.replace(candidates, excluded=len(registered) - len(records), rule=rule)
             self.is_ready = self.live_view.view.source is not None
 
     def _rule_for(self, records: tuple[Record, ...]) -> RoutingRule | None:

@@ -31,7 +31,7 @@ from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, So
 
 log = logging.getLogger("waypost.client")
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 """The version of the file format. It is part of the file name, so other formats are never read."""
 WRITE_AFTER_S: Final = 1.0
 """How long to wait after a change before writing the cache to disk.
@@ -96,6 +96,8 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rule: RoutingRule | None = None
     is_rule_known: bool = False
     """False if the records come from a resolve request, whose response lacks the rule."""
+    expired: list[Record] = []
+    """The expired instances that were in use as a last resort."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file."""
 
@@ -144,14 +146,16 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
 
 
 def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:
-    """Return ``new``, with the rule of an earlier entry if it has no information of its own."""
+    """Return ``new``, with the rule and the expired instances of ``old`` unless it knows them."""
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
     # A rule belongs to one site, and the service may have spilled over or returned since then.
     old_sites, new_sites = ({r.site for r in resolvable(each.records)} for each in (old, new))
     if old_sites and new_sites and old_sites != new_sites:
         return new
-    return msgspec.structs.replace(new, rule=old.rule)
+    registered = {record.instance.id for record in new.records}
+    expired = [record for record in old.expired if record.instance.id not in registered]
+    return msgspec.structs.replace(new, rule=old.rule, expired=expired)
 
 
 _encode = msgspec.msgpack.Encoder().encode

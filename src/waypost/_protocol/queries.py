@@ -7,21 +7,25 @@ instances considers only instances that match the other conditions.
 from collections.abc import Iterable
 from typing import assert_never
 
-from waypost.model import Query, Record, resolvable
+from waypost._protocol.preference import resolvable, without_unused_suspects
+from waypost._protocol.routing import RoutingRule
+from waypost.model import Query, Record
 
 
-def select(records: Iterable[Record], query: Query) -> list[Record]:
-    """Return the records that match the query, sorted by instance id."""
+def select(
+    records: Iterable[Record], query: Query, rule: RoutingRule | None = None
+) -> list[Record]:
+    """Return the records that match the query under a service's rule, sorted by instance id."""
     tags = frozenset(query.tags)
     chosen = [record for record in records if _matches(record, query, tags)]
     match query.health:
         case "any":
             pass
         case "resolvable":
-            chosen = resolvable(chosen)
+            chosen = resolvable(chosen, rule)
         case "starting" | "passing" | "warning" | "critical" | "draining":
             chosen = [record for record in chosen if record.health == query.health]
-            chosen = [record for record in chosen if not record.suspect] or chosen
+            chosen = without_unused_suspects(chosen, rule)
         case _:
             assert_never(query.health)
     chosen.sort(key=_id)

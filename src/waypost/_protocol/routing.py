@@ -86,7 +86,7 @@ class RoutingRule(msgspec.Struct, frozen=True):
 
         Returns:
             The fractions by version. The result is empty if no version with a share is available.
-            Calls then ignore the rule, because any instance is better than none.
+            Calls then go to the next tier of ``preference``, as any instance is better than none.
         """
         shares = {
             version: share

@@ -267,7 +267,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         health: The health state to match. The default, "resolvable", matches the healthy instances,
-            or the suspect ones if none is healthy. "any" matches all.
+            or the suspect ones if none is healthy. Under a split, this applies to each version
+            with a share. "any" matches all.
         tags: Tags that an instance must all have.
         zone: The required zone, or "" for any zone.
         version: The required version, or "" for any version.
@@ -300,18 +301,13 @@ def is_pickable(record: Record) -> bool:
     )
 
 
-def is_resolvable(record: Record, *, has_pickable: bool = False) -> bool:
-    """Return True if the instance is pickable, or may be used because no instance is.
+def is_resolvable(record: Record) -> bool:
+    """Return True if the instance is pickable, or may be used if no instance precedes it.
 
-    ``has_pickable`` states whether the instance's service has a pickable instance. A suspect
-    instance may only have lost its connection to the registry, so it is better than an empty
-    result.
+    A suspect instance may only have lost its connection to the registry, so it is better than an
+    empty result or another version.
     """
-    return (
-        record.health in ("passing", "warning")
-        and not (record.suspect and has_pickable)
-        and record.instance.weight != 0
-    )
+    return record.health in ("passing", "warning") and record.instance.weight != 0
 
 
 def resolvable(records: Iterable[Record]) -> list[Record]:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import POLICIES, Outcome, PolicyName, ServicePool, TrackedEndpoint
@@ -218,3 +219,55 @@ def test_pick_is_explained_with_the_split() -> None:
     assert {each.id for each in choice.compared} == {"old-0", "old-1"}
     assert "its version gets 100% of the calls" in str(choice)
     assert "new-0 gets 0% (version 'new' has no share)" in str(choice)
+
+
+def suspects(**counts: int) -> list[Record]:
+    return [replace(each, suspect=True) for each in fleet(**counts)]
+
+
+def attempts(pool: ServicePool, key: str | None = None) -> list[str]:
+    """Return the instances of a call whose attempts all fail."""
+    tried = [pool.pick(key).id]
+    while len(tried) < len(pool.serving):
+        tried.append(pool.pick_except(tried, key).id)
+    with pytest.raises(NoInstance):
+        pool.pick_except(tried, key)
+    return tried
+
+
+@EVERY_POLICY
+@pytest.mark.parametrize("rule", [SPLIT, ROLLOUT])
+def test_suspect_version_keeps_its_share(policy: PolicyName, rule: RoutingRule) -> None:
+    calls = Consumer([*suspects(old=2), *fleet(new=1, unlisted=1)], rule, policy).call(200)
+
+    assert (calls["old"], calls["new"]) == pytest.approx((160, 40), abs=2)
+
+
+@pytest.mark.parametrize(("policy", "key"), [("random", None), ("affinity", "k")])
+def test_attempts_follow_the_order_of_preference(policy: PolicyName, key: str | None) -> None:
+    records = [*suspects(old=2, unlisted=1), *fleet(bad=1)]
+    pool = Consumer(records, RoutingRule({"old": 100, "bad": 0}), policy).pool
+    pool.find("old-1").returns_ns = 1 << 60  # An ejected instance precedes the next tier too.
+
+    assert attempts(pool, key)[2:] == ["unlisted-0", "bad-0"]
+
+
+def test_unlisted_version_precedes_a_rolled_back_one() -> None:
+    pool = Consumer(fleet(unlisted=1, bad=3), RoutingRule({"old": 100, "bad": 0}), "random").pool
+
+    assert attempts(pool) == ["unlisted-0"]
+    assert "bad-0 gets 0% (version 'bad' has no share)" in str(pool.explain(None))
+
+
+def test_suspect_of_a_healthy_version_receives_only_retries() -> None:
+    records = [*fleet(old=1, bad=1), record("lost", version="old", suspect=True)]
+    pool = Consumer(records, RoutingRule({"old": 100, "bad": 0}), "round_robin").pool
+
+    assert [attempts(pool) for _ in range(2)] == [["old-0", "lost"]] * 2
+
+
+def test_call_can_be_pinned_to_a_suspect_version_without_a_share() -> None:
+    rule = RoutingRule({"old": 100}, allows_pinning=True)
+    pool = Consumer([*fleet(old=1), *suspects(new=1)], rule, "random").pool
+
+    assert pool.pick(version="new").id == "new-0"

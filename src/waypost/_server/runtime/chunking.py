@@ -9,7 +9,9 @@ import heapq
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
+from waypost._protocol.preference import Preference
 from waypost._protocol.queries import select
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
 from waypost.model import Query
@@ -96,14 +98,24 @@ async def sorted_cooperatively(
     return heapq.merge(*runs, key=key)
 
 
-async def select_in_slices(rows: Iterable[Row], query: Query) -> list[Row]:
+async def select_in_slices(
+    rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
+) -> list[Row]:
     """Return the rows that ``select`` would choose, working in time slices."""
-    trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
+    chosen, suspects = list[tuple[str, Row]](), list[tuple[str, str, Row]]()
+    preference = Preference(rule)
     async for batch in cooperatively(batches(rows)):
-        for record in select(map(unpack, batch), query):
-            is_fallback = record.suspect and query.health != "any"
-            (suspect if is_fallback else trusted).append((record.instance.id, pack(record)))
-    return [row async for _, row in cooperatively(await sorted_cooperatively(trusted or suspect))]
+        for record in select(map(unpack, batch), query, rule):
+            instance = record.instance
+            preference.add_version(instance.version, is_suspect=record.suspect)
+            if record.suspect and query.health != "any":
+                suspects.append((instance.version, instance.id, pack(record)))
+            else:
+                chosen.append((instance.id, pack(record)))
+    async for version, instance_id, row in cooperatively(suspects):
+        if preference.uses_suspects_of(version):
+            chosen.append((instance_id, row))
+    return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
 
 
 async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b"]") -> list[bytes]:

@@ -226,9 +226,19 @@ class BalancedCall(ABC, Generic[_R]):
         self._attempt_reports[started] = report
         return started
 
-    def end(self, started: StartedCall, outcome: Outcome | None, error: str = "") -> None:
+    def end(
+        self,
+        started: StartedCall,
+        outcome: Outcome | None,
+        error: str = "",
+        *,
+        has_response: bool = False,
+    ) -> None:
         """Record the outcome of an attempt, which is None if the caller stopped waiting."""
-        elapsed_s = started.service.end(started, outcome, is_timed=self.is_timed) / 1e9
+        service = started.service
+        elapsed_s = (
+            service.end(started, outcome, is_timed=self.is_timed, has_response=has_response) / 1e9
+        )
         if outcome == "success" and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if self._report is not None:
@@ -271,7 +281,7 @@ class BalancedCall(ABC, Generic[_R]):
             outcome = "failed_after_sending"  # The body is used up, see ``rejection_in``.
         endpoint = started.endpoint
         if outcome not in FINAL_OUTCOMES:
-            self.end(started, outcome, str(status))
+            self.end(started, outcome, str(status), has_response=status != MISDIRECTED)
             following = self.another(outcome)
             if not self.has_open_body(response):
                 self._last_response = response if following else None
@@ -320,7 +330,12 @@ class BalancedCall(ABC, Generic[_R]):
             else:
                 self.release(started, self.name_of(error))
             return None
-        self.end(started, outcome, self.name_of(error))
+        has_response = (
+            outcome != "failed_before_sending"
+            and self.is_response(error)
+            and not self.is_timeout(error)
+        )
+        self.end(started, outcome, self.name_of(error), has_response=has_response)
         if outcome == "failed_before_sending":
             self._unreached += (started.instance,)
         is_timeout = outcome == "failed_after_sending" and self.is_timeout(error)

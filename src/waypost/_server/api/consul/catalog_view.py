@@ -11,7 +11,7 @@ rotation.
 An instance is shown with its node's checks and its own checks. If its provider reports it as
 unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
 Consul's maintenance mode. As a result, ``?passing`` returns the same instances as
-``model.resolvable``, except for those in the warning state.
+``preference.resolvable``, except for those in the warning state.
 """
 
 import ipaddress
@@ -25,6 +25,7 @@ from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeNa
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.overrides import WHY_OPERATOR
+from waypost._protocol.preference import Preference
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -45,8 +46,6 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
-    is_pickable,
-    is_resolvable,
 )
 
 _KNOWN_MAX: Final = 4_096
@@ -222,7 +221,7 @@ class CatalogView:
     a new view for each request.
     """
 
-    __slots__ = ("_catalog", "_has_pickable", "_servers", "falls_back_to_suspects", "nodes")
+    __slots__ = ("_catalog", "_preferences", "_servers", "falls_back_to_suspects", "nodes")
 
     def __init__(
         self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
@@ -230,10 +229,9 @@ class CatalogView:
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
-        self._has_pickable: dict[ServiceName, bool] = {}
+        self._preferences: dict[ServiceName, Preference] = {}
         self.falls_back_to_suspects = True
-        """Whether to report suspect instances as passing if their service has no healthy instance.
-        """
+        """Whether to report suspect instances as passing if no instance precedes them."""
 
     # Selecting instances
 
@@ -243,12 +241,12 @@ class CatalogView:
             return []
         # Sort the encoded rows, because freeing many decoded records at once blocks the event loop.
         places: list[tuple[str, str, Row]] = []
-        has_pickable = False
+        preference = Preference(self._catalog.routing(service))
         async for row in cooperatively(self._catalog.rows(service)):
             record = unpack(row)
-            has_pickable = has_pickable or is_pickable(record)
+            preference.add(record)
             places.append((node_of(record.instance), service_id_of(record.instance), row))
-        self._has_pickable[service] = has_pickable
+        self._preferences[service] = preference
         return (unpack(row) for *_, row in await sorted_cooperatively(places))
 
     def _is_fallback(self, record: Record) -> bool:
@@ -256,9 +254,10 @@ class CatalogView:
         service = record.instance.service
         if not self.falls_back_to_suspects or not record.suspect:
             return False
-        if service not in self._has_pickable:
-            self._has_pickable[service] = any(map(is_pickable, self._catalog.records(service)))
-        return is_resolvable(record, has_pickable=self._has_pickable[service])
+        if service not in self._preferences:
+            rule, records = self._catalog.routing(service), self._catalog.records(service)
+            self._preferences[service] = Preference(rule, records)
+        return self._preferences[service].is_resolvable(record)
 
     # Services
 

@@ -11,13 +11,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import ServiceEntry
 from waypost._server.api.consul.filters import Datum
 from waypost._server.interop.split_meta import NOTE_KEY, note_of
-from waypost._server.registry.reads.split_weights import Candidate, weights_of
+from waypost._server.registry.reads.split_weights import weights_of
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
-from waypost.model import InstanceId, is_pickable, is_resolvable
+from waypost.model import InstanceId, is_resolvable
 
 
 async def encode_split(
@@ -25,8 +26,7 @@ async def encode_split(
 ) -> list[bytes]:
     """Encode entries as a JSON array with the weights of a split, skipping those that are None."""
     # Store the entries as JSON, because freeing many dicts at once blocks the event loop.
-    encoded, pickable, fallbacks = list[bytes](), list[Candidate](), list[Candidate]()
-    has_pickable = False
+    encoded, usable, preference = list[bytes](), list[tuple[str, float, bool]](), Preference(rule)
     async for entry in cooperatively(entries):
         if entry is None:
             continue
@@ -34,10 +34,13 @@ async def encode_split(
         if isinstance(entry, ServiceEntry):
             record = entry.record
             own = _fields(entry)[0]["Warning" if record.health == "warning" else "Passing"]
-            has_pickable = has_pickable or is_pickable(record)
-            pickable.append((record.instance.version, own * is_pickable(record)))
-            fallbacks.append((record.instance.version, own * is_resolvable(record)))
-    weights = await in_slices(weights_of(rule, pickable if has_pickable else fallbacks))
+            preference.add(record)
+            usable.append((record.instance.version, own * is_resolvable(record), record.suspect))
+    candidates = [
+        (version, 0 if is_suspect and not preference.uses_suspects_of(version) else own)
+        async for version, own, is_suspect in cooperatively(usable)
+    ]
+    weights = await in_slices(weights_of(rule, candidates))
     if weights is None:
         return await json_array(encoded)
     return await json_array(

@@ -18,6 +18,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
@@ -284,9 +285,10 @@ class Zone:
             return self._negative(question, NXDOMAIN, services=names)
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
         rule = self._known.routing(candidate.service)
-        records = (rule and self._split_records(rule, candidate)) or _usable(
-            self._rotated(registered, limit), candidate.tag, limit
-        )
+        if rule is None:
+            records = _usable(self._rotated(registered, limit), candidate.tag, limit)
+        else:
+            records = self._best_records(rule, candidate, limit)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = self._service_answer(question, records, rule, ttl_s)
@@ -294,21 +296,36 @@ class Zone:
             answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
 
-    def _split_records(self, rule: RoutingRule, candidate: Candidate) -> list[Record]:
-        """Return pickable records that fit in an answer, dividing the room by the versions' shares.
+    def _best_records(self, rule: RoutingRule, candidate: Candidate, limit: int) -> list[Record]:
+        """Return records of the best tier of versions that has a usable instance."""
+        groups = by_version(self._known.rows(candidate.service))
+        for tier in tiers_of(rule, groups):
+            if rule.shares_among(tier):
+                records = self._split_records(rule, groups, candidate.tag)
+            else:
+                rows = [row for version in tier for row in groups[version]]
+                records = self._sample(rows, candidate.tag, limit)
+            if records:
+                return records
+        return []
+
+    def _sample(self, rows: list[Row], tag: str, limit: int) -> list[Record]:
+        start = int(self._random() * len(rows)) if len(rows) > limit else 0
+        return _usable(map(unpack, rows[start:] + rows[:start]), tag, limit)
+
+    def _split_records(
+        self, rule: RoutingRule, groups: Mapping[str, list[Row]], tag: str
+    ) -> list[Record]:
+        """Return usable records that fit in an answer, dividing the room by the versions' shares.
 
         Each version is sampled separately, because a sample of all instances could miss one.
         """
-        groups = by_version(self._known.rows(candidate.service))
         shares = rule.shares_among(groups)
         usable: dict[str, list[Record]] = {}
         # A version's room depends on the larger versions that are usable, so those come first.
         for version in sorted(shares, key=shares.__getitem__, reverse=True):
             room = _room(rule.shares_among([*usable, version])[version])
-            rows = groups[version]
-            start = int(self._random() * len(rows)) if len(rows) > room else 0
-            records = _usable(map(unpack, rows[start:] + rows[:start]), candidate.tag, room)
-            if records and is_pickable(records[0]):
+            if records := self._sample(groups[version], tag, room):
                 usable[version] = records
         return [
             record

@@ -25,6 +25,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.commands import Deregister
+from waypost._protocol.preference import Preference
 from waypost._server.api.eureka.xml import element
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.rows import pack as pack_row
@@ -57,8 +58,6 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
-    is_pickable,
-    is_resolvable,
     written_name,
 )
 
@@ -275,11 +274,11 @@ class CatalogView:
         record = (self._reads.catalog.service(service) or {}).get(instance_id)
         if record is None:
             return None
-        # A suspect instance is reported as UP only if its service has no healthy instance. The
+        # A suspect instance is reported as UP only if no instance precedes it. The
         # service's other instances therefore only need to be loaded if this instance is suspect.
         catalog = self._reads.catalog
-        has_pickable = record.suspect and any(map(is_pickable, catalog.records(service)))
-        is_used = is_resolvable(record, has_pickable=has_pickable)
+        others = catalog.records(service) if record.suspect else ()
+        is_used = Preference(catalog.routing(service), others).is_resolvable(record)
         encoded = encode(self._info(record, is_resolvable=is_used), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
@@ -344,12 +343,14 @@ class CatalogView:
             return None
         if before is not None and before.revision >= revision:
             return before
-        records = {each.instance.id: each async for each in cooperatively(catalog.records(service))}
-        has_pickable = any(map(is_pickable, records.values()))
+        records, preference = dict[InstanceId, Record](), Preference(catalog.routing(service))
+        async for record in cooperatively(catalog.records(service)):
+            records[record.instance.id] = record
+            preference.add(record)
         view = ApplicationView(revision)
         async for key in cooperatively(await sorted_cooperatively(records)):
             record = records.pop(key)
-            is_used = is_resolvable(record, has_pickable=has_pickable)
+            is_used = preference.is_resolvable(record)
             status = status_of(record, is_resolvable=is_used)
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)

@@ -15,13 +15,14 @@ from typing import Final
 from waypost._protocol.health_checks import protocol_of
 from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, read_description
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
+from waypost._protocol.preference import resolvable
 from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
-from waypost.model import Change, Record, Revision, ServiceName, is_pickable, resolvable
+from waypost.model import Change, Record, Revision, ServiceName, is_pickable
 
 DELETED_MAX: Final = 2_048
 """The maximum number of removed entries to retain.
@@ -161,7 +162,8 @@ class Directory:
                 (self._retire if listing.published_ms else self._discard)(key)
 
     def _fill(self, listing: Listing, described: list[tuple[Record, str]]) -> None:
-        usable = {record.instance.id for record in resolvable(each for each, _ in described)}
+        rule = self._reads.catalog.routing(listing.key.service)
+        usable = {each.instance.id for each in resolvable((each for each, _ in described), rule)}
         listing.alive, listing.replicas, listing.live = set(), [], []
         protocol, latest = listing.key.protocol, listing.text
         for record, text in described:

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from waypost._protocol import wire
+from waypost._protocol.preference import Preference, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
@@ -172,6 +173,7 @@ class HostList:
         self._hosts: list[_EncodedHost] | None = None
         self._split: list[_EncodedHost] = []
         """The hosts with the weights of the split, or ``_hosts`` itself without a split."""
+        self._rule: RoutingRule | None = None
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
         """The encoded responses and pushes for the current hosts, each with its timestamp."""
@@ -225,9 +227,12 @@ class HostList:
             ]
 
         found = selected(self._split)
-        # Ignore the split if it leaves no usable host in the requested clusters.
+        # If the split leaves no usable host in the requested clusters, offer their best tier.
         if self._split is not self._hosts and not any(h.healthy and h.weight for h in found):
             found = selected(self._hosts or [])
+            if tiers := tiers_of(self._rule, (h.version for h in found if h.healthy and h.weight)):
+                best = set(tiers[0])
+                found = [host for host in found if host.version in best or not host.healthy]
         return msgspec.Raw(b"[%b]" % b",".join([host.json for host in found]))
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
@@ -312,20 +317,12 @@ class HostList:
         for batch in batches(self._rows()):
             by_row |= {row: known.get(row) or self._encode(unpack(row)) for row in batch}
             yield
-        hosts = list(filter(None, by_row.values()))
-        # If no instance is healthy, report suspect instances as healthy. The other APIs use the
-        # same fallback.
-        if not any(host.healthy for host in hosts):
-            hosts = list[_EncodedHost]()
-            for batch in batches(by_row):
-                trusted = (msgspec.structs.replace(unpack(row), suspect=False) for row in batch)
-                hosts += filter(None, map(self._encode, trusted))
-                yield
+        hosts = yield from self._with_used_suspects(by_row, rule)
         split = hosts if rule is None else (yield from _split_hosts(rule, hosts))
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
         self._catalog_revision, self.revision = began, revision
-        self._revisions, self._by_row = revisions, by_row
+        self._revisions, self._by_row, self._rule = revisions, by_row, rule
         if hosts != self._hosts or split != self._split:
             self._hosts, self._split, self._push_id = hosts, split, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
@@ -337,6 +334,27 @@ class HostList:
         if split is not hosts:
             self._hosts_bytes += sum(len(host.json) + _ROW_BYTES for host in split)
         self._report_size()
+
+    def _with_used_suspects(
+        self, by_row: dict[Row, _EncodedHost | None], rule: RoutingRule | None
+    ) -> Steps[list[_EncodedHost]]:
+        """Return the hosts, with a suspect instance as healthy if no instance precedes it."""
+        preference, suspects = Preference(rule), list[tuple[str, Row]]()
+        for batch in batches(by_row):
+            for row in batch:
+                if (host := by_row[row]) is None or not host.healthy:
+                    if (record := unpack(row)).suspect and self._includes(record.instance):
+                        preference.add(record)
+                        suspects.append((record.instance.version, row))
+                elif host.weight:
+                    preference.add_version(host.version, is_suspect=False)
+            yield
+        hosts = by_row.copy() if suspects else by_row
+        for version, row in suspects:
+            if preference.uses_suspects_of(version):
+                hosts[row] = self._encode(msgspec.structs.replace(unpack(row), suspect=False))
+            yield
+        return list(filter(None, hosts.values()))
 
     def _encode(self, record: Record) -> _EncodedHost | None:
         if record.health == "draining" or not self._includes(record.instance):

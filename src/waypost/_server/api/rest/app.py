@@ -142,7 +142,7 @@ class RestApi(HttpApi[Operation]):
         if cached is None or cached.revision != revision:
             if is_large(catalog.rows(service)):
                 return None
-            records = select(catalog.records(service), PLAIN_QUERY)
+            records = select(catalog.records(service), PLAIN_QUERY, catalog.routing(service))
             instances = msgspec.json.encode([instance_view(record) for record in records])
             tag = etag([instances])
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]

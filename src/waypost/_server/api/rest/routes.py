@@ -380,7 +380,8 @@ OPERATIONS: Final = (
         access=Access.RESOLVE,
         description=(
             "By default, the response contains the `passing` and `warning` instances "
-            "that are not suspect, or the suspect ones if there are no others. A "
+            "that are not suspect, or the suspect ones if there are no others. Under a "
+            "split, this applies to each version with a share. A "
             "service without any instance gives `unknown-service`, but filters that "
             "match nothing give an empty list. Send the `ETag` in `If-None-Match` to "
             "receive 304 until the instances change."

@@ -23,10 +23,11 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
+from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
 from waypost._server.registry.reads.split_weights import fractions_of
 from waypost._server.runtime.chunking import Steps
-from waypost.model import Record, is_pickable, is_resolvable
+from waypost.model import Record, is_resolvable
 
 HEALTHY: Final = 1
 UNHEALTHY: Final = 2
@@ -49,6 +50,8 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     zone: str
     site: str = ""
     version: str = ""
+    is_spare: bool = False
+    """Whether the endpoint is unhealthy only because it is suspect, and others precede it."""
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -107,23 +110,24 @@ def split_localities(
     return localities
 
 
-def endpoints_of(records: Iterable[Record]) -> Steps[list[XdsEndpoint]]:
+def endpoints_of(
+    records: Iterable[Record], rule: RoutingRule | None = None
+) -> Steps[list[XdsEndpoint]]:
     """Return one endpoint per address, ordered by instance id.
 
     Instances that are still starting or have a host name instead of an IP address are omitted.
     """
     by_id: dict[str, Record] = {}
-    has_pickable = False
+    preference = Preference(rule)
     for record in records:
         by_id[record.instance.id] = record
-        has_pickable = has_pickable or is_pickable(record)
+        preference.add(record)
         yield
     by_address: dict[tuple[str, int], tuple[int, Record]] = {}
     for key in sorted(by_id):
         yield
         record = by_id.pop(key)
-        is_used = is_resolvable(record, has_pickable=has_pickable)
-        health = HEALTHY if is_used else _unused(record)
+        health = HEALTHY if preference.is_resolvable(record) else _unused(record)
         host = numeric(record.instance.host)
         if not health or not host:
             continue
@@ -139,7 +143,10 @@ def endpoints_of(records: Iterable[Record]) -> Steps[list[XdsEndpoint]]:
         yield
         health, record = by_address.pop(address)
         zone, version = record.instance.zone, record.instance.version
-        endpoints.append(XdsEndpoint(*address, weight, health, zone, record.site, version))
+        is_spare = health != HEALTHY and is_resolvable(record)
+        endpoints.append(
+            XdsEndpoint(*address, weight, health, zone, record.site, version, is_spare)
+        )
     return endpoints
 
 

@@ -220,16 +220,22 @@ def _assignment(name: str, _: ServiceName, assignments: Assignments) -> bytes:
 
 def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
     """Encode the localities of a service, and of each version to which a call can be pinned."""
-    endpoints = yield from endpoints_of(records)
+    endpoints = yield from endpoints_of(records, rule)
     split = None if rule is None else (yield from split_localities(rule, endpoints))
     whole = yield from _localities(split or (yield from localities_of(endpoints)))
     if rule is None or not rule.allows_pinning:
         return Assignments(whole)
     by_version: dict[str, list[XdsEndpoint]] = {}
+    spares: dict[str, list[XdsEndpoint]] = {}
     for endpoint in endpoints:
-        if endpoint.version not in ("", _UNAVAILABLE) and endpoint.health == HEALTHY:
-            by_version.setdefault(endpoint.version, []).append(endpoint)
+        if endpoint.version not in ("", _UNAVAILABLE):
+            if endpoint.health == HEALTHY:
+                by_version.setdefault(endpoint.version, []).append(endpoint)
+            elif endpoint.is_spare:
+                trusted = msgspec.structs.replace(endpoint, health=HEALTHY)
+                spares.setdefault(endpoint.version, []).append(trusted)
         yield
+    by_version = spares | by_version
     pinned: dict[str, bytes] = {}
     listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
     for version in sorted(listed_first[:PINNED_MAX]):

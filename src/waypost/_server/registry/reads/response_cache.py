@@ -120,12 +120,12 @@ class ResponseCache:
         """Return the rows of a service that match a query, sorted by instance id."""
         catalog = self._catalog
         if not is_large(rows := catalog.rows(service)):
-            return list(map(pack, select(map(unpack, rows), query)))
+            return list(map(pack, select(map(unpack, rows), query, catalog.routing(service))))
         key = service, encode(query)
 
         async def build() -> tuple[list[Row], int]:
             revision = catalog.service_revision(service)
-            chosen = await select_in_slices(catalog.rows(service), query)
+            chosen = await select_in_slices(catalog.rows(service), query, catalog.routing(service))
             if query.is_plain and revision and self._catalog.service_revision(service) == revision:
                 self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
             return chosen, len(key[1]) + sum(map(len, chosen))
@@ -140,4 +140,4 @@ class ResponseCache:
         instances = self._catalog.service(service)
         if instances is None:
             return False, []
-        return True, select(instances.values(), query)
+        return True, select(instances.values(), query, self._catalog.routing(service))

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.runtime.chunking import Steps
 
@@ -26,7 +27,8 @@ Candidate = tuple[str, float]
 def fractions_of(rule: RoutingRule, candidates: Sequence[Candidate]) -> Steps[list[float] | None]:
     """Return each instance's fraction of the calls, or None if the rule must be ignored.
 
-    The rule is ignored if no version with a share has a usable instance.
+    If no version with a share has a usable instance, the instances of the next tier receive all
+    calls. The rule is ignored if that excludes no instance.
     """
     totals = defaultdict[str, float](float)
     for version, weight in candidates:
@@ -35,7 +37,10 @@ def fractions_of(rule: RoutingRule, candidates: Sequence[Candidate]) -> Steps[li
         yield
     shares = rule.shares_among(totals)
     if not shares:
-        return None
+        if len(tiers := tiers_of(rule, totals)) < 2:
+            return None
+        total = sum(totals[version] for version in tiers[0])
+        shares = {version: totals[version] / total for version in tiers[0]}
     fractions: list[float] = []
     for version, weight in candidates:
         fractions.append(shares[version] * weight / totals[version] if version in shares else 0.0)

@@ -143,7 +143,7 @@ class WaypostBackend(Backend):
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
         """Return the entries for the given ids and for the service's suspect instances.
 
-        Other registries have no suspect state. As in ``model.resolvable``, a suspect instance is
+        Other registries have no suspect state. As without a split, a suspect instance is
         reported as critical unless the service has no other usable instance. A change to any
         instance can therefore change the reported health of the suspect instances.
         """

@@ -78,6 +78,20 @@ def test_large_service_decodes_only_the_answered_records(
 def test_small_share_fills_answer_if_large_one_is_unusable() -> None:
     api = with_split({"1": 99, "2": 1}, 1, 30)
 
-    api.catalog.put(instance("web", "10.1.0.0", version="1"), suspect=True)
+    api.catalog.put(instance("web", "10.1.0.0", version="1"), "critical")
 
     assert [record.rdata.port for record in api.query(NAME, "SRV", over_tcp=True).rr] == [2] * 30
+
+
+@pytest.mark.parametrize(
+    ("shares", "ports"),
+    [({"1": 95, "2": 5}, [1, 2]), ({"1": 100, "2": 0}, [1]), ({"9": 100, "2": 0, "3": 0}, [1])],
+)
+def test_suspect_version_keeps_its_place(shares: dict[str, float], ports: list[int]) -> None:
+    api = with_split(shares, 0, 1, 1)
+    api.catalog.put(instance("web", "lost", "10.1.0.0", port=1, version="1"), suspect=True)
+
+    records = sorted(api.query(NAME, "SRV").rr, key=lambda record: -record.rdata.weight)
+
+    assert [record.rdata.port for record in records] == ports
+    assert sorted(int(str(each.rdata).split(".")[1]) for each in api.query(NAME).rr) == ports

@@ -80,6 +80,7 @@ class Run:
     steps: tuple[float, ...] = (1, 10, 50, 100)
     hold_s: int = 120
     has_instance: bool = True
+    is_confirmed: bool = True
     second: int = 0
     rule: RoutingRule = field(init=False)
 
@@ -107,7 +108,9 @@ class Run:
         while self.second < second and self.rollout.is_active:
             self.second += 1
             # A node decides a second after a report, which is the delay of its relay.
-            decided = self.progress.decide(self.second * 1000, has_instance=self.has_instance)
+            decided = self.progress.decide(
+                self.second * 1000, has_instance=self.has_instance, is_confirmed=self.is_confirmed
+            )
             if decided is not None:
                 self.write(decided)
             for (identity, report), phase in zip(self.consumers, self._phases, strict=True):

@@ -269,3 +269,14 @@ def test_identities_above_the_limit_still_count() -> None:
         run.progress.add(name, {})
 
     assert run.until(40).rollout.state == "rolled_back"
+
+
+def test_rollout_waits_while_a_version_is_only_suspect() -> None:
+    run = run_of(GOOD, 200)
+    run.is_confirmed = False
+
+    assert (run.until(200).rollout.step, run.rollout.state) == (0, "running")
+    assert "only suspect" in run.waiting
+    run.is_confirmed = True
+    assert run.until(205).rollout.step == 0  # The calls of the meantime do not count.
+    assert run.until(300).rollout.step == 1

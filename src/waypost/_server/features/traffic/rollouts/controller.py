@@ -83,21 +83,34 @@ class RolloutController:
                 yield
                 if (progress := self._progress_of(service)) is None:
                     continue
-                has_instance = yield from self._has_instance(service, progress.rollout.version)
+                usable, healthy = yield from self._versions_of(service)
                 if self._progress_of(service) is progress:
-                    self._decide(service, progress, has_instance=has_instance)
+                    self._decide(service, progress, usable, healthy)
         finally:
             self._due_ns = self._node.clock() + DECIDE_NS
 
-    def _has_instance(self, service: ServiceName, version: str) -> Steps[bool]:
+    def _versions_of(self, service: ServiceName) -> Steps[tuple[set[str], set[str]]]:
+        """Return the versions with a usable instance, and those with one that is not suspect."""
+        usable, healthy = set[str](), set[str]()
         for batch in batches(self._node.catalog.rows(service)):
-            if any(map(is_resolvable, map(unpack, by_version(batch).get(version, ())))):
-                return True
+            for version, rows in by_version(batch).items():
+                for record in filter(is_resolvable, map(unpack, rows)):
+                    usable.add(version)
+                    if not record.suspect:
+                        healthy.add(version)
+                        break
             yield
-        return False
+        return usable, healthy
 
-    def _decide(self, service: ServiceName, progress: Progress, *, has_instance: bool) -> None:
-        node, rule = self._node, progress.decide(self.now_ms, has_instance=has_instance)
+    def _decide(
+        self, service: ServiceName, progress: Progress, usable: set[str], healthy: set[str]
+    ) -> None:
+        node, rollout = self._node, progress.rollout
+        rule = progress.decide(
+            self.now_ms,
+            has_instance=rollout.version in usable,
+            is_confirmed=rollout.version in healthy and not healthy.isdisjoint(rollout.baseline),
+        )
         if rule and node.is_coordinator and not node.is_stopping and service not in self._writing:
             # The empty context has no principal, so the node itself is the author.
             self._writing[service] = asyncio.create_task(

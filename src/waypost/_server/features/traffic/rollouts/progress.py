@@ -29,6 +29,7 @@ LOST_MS: Final = 60_000
 _HEARD_ALL_S: Final = 2 * REPORT_S
 """The time after which every active consumer has reported, even if a report was delayed."""
 _PASSED: Final = "Every step passed."
+_UNCONFIRMED: Final = "The old or the new version has only suspect or unhealthy instances."
 _DISPUTED: Final = (
     "One consumer reports that the new version is worse, but the others do not. Resume the "
     "rollout to ignore that consumer, or abort it."
@@ -91,11 +92,12 @@ class Progress:
             self._new.add(new)
             self._old.add(old)
 
-    def decide(self, now_ms: int, *, has_instance: bool) -> RoutingRule | None:
+    def decide(self, now_ms: int, *, has_instance: bool, is_confirmed: bool) -> RoutingRule | None:
         """Return the rule that should replace the current one, or None to keep it.
 
         Call this method about once a second. ``has_instance`` states whether the new version has
-        a healthy instance.
+        a usable instance. ``is_confirmed`` states whether both the new version and an old one have
+        a healthy instance that is not suspect.
         """
         rule, rollout, elapsed_s = self._rule, self.rollout, (now_ms - self._began_ms) / 1000
         self._comparison.update(elapsed_s)
@@ -104,6 +106,9 @@ class Progress:
             return in_state(rule, "rolled_back", self._describe(finding), now_ms)
         if has_instance:
             self._healthy_ms = now_ms
+        if not is_confirmed:
+            # The old version may be dead, and any version looks good in comparison with that.
+            self._comparison.begin_step()
         if rollout.state != "running":
             return None
         if self._healthy_ms is not None and now_ms - self._healthy_ms >= LOST_MS:
@@ -114,6 +119,8 @@ class Progress:
             return in_state(rule, "paused", _DISPUTED, now_ms, accuser)
         is_held = now_ms - rollout.since_ms >= rollout.hold_ms
         self._waiting = self._obstacle(finding, elapsed_s, has_instance, is_held)
+        if has_instance and not is_confirmed:
+            self._waiting = _UNCONFIRMED
         if self._waiting or not is_held:
             return None
         if rollout.step + 1 == len(rollout.steps):
