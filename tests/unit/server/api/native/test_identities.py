@@ -234,7 +234,7 @@ async def test_old_token_expires_after_rotation(native: NativeHarness) -> None:
     await native.advance(4)
     await orders.register("orders", "o-1")
     await native.advance(2)
-    assert (await orders.fault(0)).code == "unauthenticated"
+    assert (await orders.fault(0)).code == "token-expired"
     newer = await native.connect(hello=False)
     await newer.hello(token=token_for("new"))
     await newer.register("orders", "o-2")
