@@ -89,6 +89,12 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Many providers fell silent together. Their eviction is paused for up to 5 minutes.", runbook: "docs/how-to/runbook.md#waypostevictionpaused"}
+      # This rule ignores agents that have been down for long, because their machines were probably retired.
+      - alert: WaypostAgentDown
+        expr: max by (job) (waypost_agents{state="silent"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "An agent has stopped or cannot reach the registry.", runbook: "docs/how-to/runbook.md#waypostagentdown"}
       - alert: WaypostBackupOverdue
         expr: waypost_problems{kind="BackupOverdue"} > 0
         for: 5m
@@ -104,10 +110,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Clients are not secured, or a token was sent in plaintext.", runbook: "docs/how-to/runbook.md#waypostinsecureaccess"}
       - alert: WaypostLoginFailing
-        expr: waypost_problems{kind="LoginFailing"} > 0
-        for: 2m
+        expr: max by (job) (waypost_problems{kind="LoginFailing"}) > 0
+        for: 15s
         labels: {severity: warning}
-        annotations: {summary: "Workloads cannot log in at {{ $labels.instance }}, or soon will not be able to.", runbook: "docs/how-to/runbook.md#waypostloginfailing"}
+        annotations: {summary: "Clients cannot log in, or soon will not be able to.", runbook: "docs/how-to/runbook.md#waypostloginfailing"}
       - alert: WaypostSiteLinkDown
         expr: waypost_problems{kind="SiteLinkDown"} > 0
         for: 2m

@@ -29,6 +29,7 @@ KINDS: Final = (
     "CallsDisputed",
     "LeasesExpiring",
     "EvictionPaused",
+    "AgentDown",
     "BackupOverdue",
     "CredentialEnding",
     "InsecureAccess",

@@ -26,6 +26,7 @@ from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
@@ -133,7 +134,8 @@ def build_features(
     node.on_tick.append(traffic.tick)
     node.on_stop.extend((load_rounds.close, traffic.close))
 
-    Monitor(node, traffic)
+    RefusedLogins(registry, issuers)
+    registry.metrics.add(Monitor(node, traffic).agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,

@@ -8,6 +8,7 @@ import json
 import os
 import resource
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -357,6 +358,20 @@ def silence_most_providers(lab: Lab) -> Iterator[NodeProcess]:
     yield node
     for name in "abc":
         lab.request(node, "DELETE", f"/api/v1/services/orders/instances/{name}")
+
+
+@causes("AgentDown", "error")
+def suspend_agent(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    options = "--server", node.address, "--name", "m1", "--http-port", "0", "--dns-port", "0"
+    agent = lab.cleanup.enter_context(
+        subprocess.Popen([sys.executable, "-m", "waypost", "agent", *options])
+    )
+    lab.cleanup.callback(agent.kill)
+    poll_until(lambda: 'agents{state="up"} 1' in lab.request(node, "GET", "/metrics").text)
+    agent.send_signal(signal.SIGSTOP)
+    yield node
+    agent.send_signal(signal.SIGCONT)
 
 
 @causes("BackupOverdue", "error")

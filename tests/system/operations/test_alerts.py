@@ -20,7 +20,7 @@ RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
-WITH_OWN_METRIC = {"ServiceDown", "CallsFailing"}
+WITH_OWN_METRIC = {"ServiceDown", "CallsFailing", "AgentDown"}
 """The kinds whose alerts do not use ``waypost_problems``."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
@@ -122,6 +122,31 @@ def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
     assert re.findall(r"runbook.md#(\w+)", RULES.read_text()) == list(map(str.lower, ALERTS))
     assert set(FAILURES) == set(KINDS)
     assert set(KINDS) - set(re.findall(r'kind=~?"(\w+)', RULES.read_text())) == WITH_OWN_METRIC
+
+
+def test_harm_to_consumers_raises_an_alert_within_a_minute(tmp_path: Path) -> None:
+    signals = {
+        "CallsFailing": 'waypost_traffic_calls_failing{job="waypost",service="orders"}',
+        "CallsDisputed": 'waypost_problems{job="waypost",kind="CallsDisputed"}',
+        "LoginFailing": 'waypost_problems{job="waypost",kind="LoginFailing"}',
+        "AgentDown": 'waypost_agents{job="waypost",state="silent"}',
+    }
+    (evaluation,) = re.findall(r"^ +interval: (\w+)", RULES.read_text(), re.MULTILINE)
+    (scraping,) = re.findall(
+        r"scrape_interval: (\w+)", (ROOT / "deploy/prometheus.yml").read_text()
+    )
+    firing = {
+        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "45s",  # The next evaluation may add 15 s, if it is not aligned with a scrape.
+        "exp_samples": [{"labels": f'{{alertname="Waypost{k}"}}', "value": 1} for k in signals],
+    }
+    series = [{"series": name, "values": "0 1x9"} for name in signals.values()]
+    test = {"interval": scraping, "input_series": series, "promql_expr_test": [firing]}
+    (path := tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(RULES)], "evaluation_interval": evaluation, "tests": [test]})
+    )
+
+    subprocess.run(["promtool", "test", "rules", path], check=True)
 
 
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:

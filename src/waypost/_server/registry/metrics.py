@@ -131,6 +131,12 @@ GROUPS: Final = {
             "gauge",
             "Instances that stay registered because many providers fell silent together.",
         ),
+        Definition(
+            "waypost_agents",
+            "gauge",
+            "Agents that are up, silent for less than 15 minutes, or gone for longer.",
+            ("state",),
+        ),
         Definition("waypost_sessions", "gauge", "Sessions that this node owns."),
         Definition(
             "waypost_leases_expired_total", "counter", "Sessions that this node has expired."

@@ -22,8 +22,11 @@ from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 ALGORITHMS: Final = (*_RSA, "ES256", "ES384", "ES512", "EdDSA")
 """The accepted algorithms. All are asymmetric, because an issuer's keys are public."""
-REFRESH_NS: Final = 300 * 10**9
-"""The age at which keys are fetched again, so that a withdrawn key stops working."""
+REFRESH_NS: Final = 30 * 10**9
+"""The age at which keys are fetched again.
+
+A withdrawn key then stops working, and an outage of the issuer is reported before JWTs expire.
+"""
 RETRY_NS: Final = 5 * 10**9
 """The minimum time between fetches that JWTs cause, so that forgers cannot flood the issuer."""
 STALE_NS: Final = 6 * 3600 * 10**9

@@ -7,8 +7,9 @@ fails, and has recent keys when an outage of the issuer begins.
 import asyncio
 import time
 from collections import Counter
+from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, match_subject
@@ -34,10 +35,17 @@ def _source_of(rule: TrustRule) -> _Source:
     return rule.issuer, rule.jwks_file, rule.ca_file, rule.token_file
 
 
+def _has_audience(claims: dict[str, Any], audience: str) -> bool:
+    claimed = claims.get("aud")
+    return audience in claimed if isinstance(claimed, list) else audience == claimed
+
+
 class TrustedIssuers:
     """The issuers of a node's trust rules."""
 
     def __init__(self, node: Node) -> None:
+        self.on_expired_jwt: list[Callable[[str], None]] = []
+        """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
         self._issuers: dict[_Source, Issuer] = {}
         self._import: asyncio.Future[object] | None = None
@@ -88,6 +96,9 @@ class TrustedIssuers:
             except (Unauthenticated, Unavailable) as error:
                 # Two clusters can use the same issuer name with different keys.
                 refusal = refusal if isinstance(refusal, TokenExpired) else error
+                if isinstance(error, TokenExpired) and _has_audience(claims, rule.audience):
+                    for callback in self.on_expired_jwt:
+                        callback(f"{name}@{rule.name}")
             else:
                 failures[key] -= 1
                 return rule, subject, name

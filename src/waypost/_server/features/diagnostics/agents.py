@@ -1,10 +1,22 @@
-"""List the machines that run ``waypost agent``."""
+"""List the machines that run ``waypost agent``, and report those whose agent is down."""
+
+from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import agent_session, is_live_agent
+from waypost._protocol.health_checks import agent_session, is_live_agent, is_paused_agent
+from waypost._protocol.problems import NodeProblem
+from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
+from waypost._server.runtime.problems import listed
+
+SILENT_MS: Final = 15 * 60_000
+"""How long a dead agent is an error. Afterwards, its machine was probably retired.
+
+The registry cannot tell the two apart, so the time only lets an alert reach an operator.
+"""
 
 
 class AgentHealth(msgspec.Struct, frozen=True, gc=False):
@@ -32,3 +44,54 @@ async def agents_of(node: Node) -> list[AgentHealth]:
     ]
     ranked = await sorted_cooperatively(agents, lambda agent: (agent.is_alive, agent.name))
     return [agent async for agent in cooperatively(ranked)]
+
+
+class AgentSurvey:
+    """The agents that are down, according to the catalog."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._revision = -1
+        self._up = 0
+        self._silent: list[str] = []
+        self._gone: list[str] = []
+
+    def update(self) -> Steps[None]:
+        """Review all agents, unless none can have changed."""
+        node, checks = self._node, self._node.catalog.checks
+        if checks.revision == self._revision and not self._silent:
+            return
+        self._revision, now_ms = checks.revision, node.writes.cluster_ms(node.clock())
+        up, silent, gone = 0, list[str](), list[str]()
+        for states in list(checks.nodes.values()):
+            if is_live_agent(session := agent_session(states)):
+                up += 1
+            elif session is not None:
+                is_recent = is_paused_agent(session) or now_ms - session.since_ms < SILENT_MS
+                (silent if is_recent else gone).append(session.node)
+            yield
+        self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield one problem for the silent agents, and one for those that are long gone."""
+        if self._node.is_cut_off:
+            return
+        if self._silent:
+            message = (
+                f"The registry hears nothing from the agent of {listed(self._silent)}. Check that "
+                "the agent is running, and request /readyz from it to see why it is not connected."
+            )
+            yield NodeProblem("AgentDown", "error", message, "silent agents")
+        if self._gone:
+            message = (
+                f"The agent of {listed(self._gone)} has been down for more than "
+                f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with the "
+                "Consul API's catalog/deregister."
+            )
+            yield NodeProblem("AgentDown", "warning", message, "gone agents")
+
+    def metrics(self) -> list[Metric]:
+        """Return the number of agents in each state, unless the catalog may be outdated."""
+        counts = {"up": self._up, "silent": len(self._silent), "gone": len(self._gone)}
+        samples = [({"state": state}, float(count)) for state, count in counts.items()]
+        return [metric("waypost_agents", [] if self._node.is_cut_off else samples)]

@@ -12,6 +12,7 @@ from typing import Final
 
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem
+from waypost._server.features.diagnostics.agents import AgentSurvey
 from waypost._server.features.diagnostics.node_reports import missing_services
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
@@ -46,7 +47,7 @@ _SCAN_STEPS: Final = 1_000
 _SCAN_PAUSE_TICKS: Final = 10
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _SURVEY_NS: Final = 1_000_000_000
-"""The interval between reviews of all reported calls, which is short compared with any alert."""
+"""The interval between reviews of all calls and agents, which is short compared with any alert."""
 
 
 class RecentIncrease:
@@ -72,6 +73,7 @@ class Monitor:
 
     def __init__(self, node: Node, traffic: Traffic) -> None:
         self._node, self._traffic = node, traffic
+        self.agents = AgentSurvey(node)
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
@@ -84,7 +86,7 @@ class Monitor:
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
         node.problems.add_filtered(self._check_calls)
-        for source in (self._check_services, self._check_disputes):
+        for source in (self._check_services, self._check_disputes, self.agents.problems):
             node.problems.add(source, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
@@ -146,6 +148,7 @@ class Monitor:
     def _survey(self) -> Iterator[None]:
         try:
             yield from self._traffic.judge_calls()
+            yield from self.agents.update()
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
 

@@ -280,9 +280,11 @@ class ClientInfo:
             trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
-        """Record that the client was rejected, for the access log and the eviction pause."""
+        """Record that the client was rejected, and notify the observers of expired tokens."""
         if isinstance(error, IdentityExpired):
             self._all.node.eviction_pause.logins.refused(error.name)
+            for callback in self._all.on_expired_token:
+                callback(error.name)
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
     def leave(self) -> None:
@@ -315,6 +317,8 @@ class ConnectionTracker:
         """The identities and networks that have had unread responses since the last tick."""
         self.ways_to_tls: dict[str, str] = {}
         """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
+        self.on_expired_token: list[Callable[[str], None]] = []
+        """Callbacks that receive the identity of each expired token that is refused."""
         self._by_identity: dict[str, Usage] = {}
         self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
         self._recent: dict[tuple[str, str, str], int] = {}

@@ -37,14 +37,20 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.commands import DropTrustRule, ExpireCredentials, LogIn, PutTrustRule
 from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.credentials import SECRET_BYTES
+from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.trust_rules import TrustRule, match_subject, validate_trust_rule
 from waypost._server.app import Server
 from waypost._server.catalog import identities
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.features.access import issuers, trusted_issuers, workload_logins
+from waypost._server.features.access import (
+    issuers,
+    refused_logins,
+    trusted_issuers,
+    workload_logins,
+)
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
@@ -328,6 +334,101 @@ async def test_rule_at_its_limit_is_a_problem(
     assert login_problems(node) == ["warning"]
 
 
+def reviewed_problems(node: Server) -> list[str]:
+    """Return the severities of the login problems, after a review of the refusals."""
+    node.node.tick()
+    return login_problems(node)
+
+
+def expire_tokens(node: Server, rule: TrustRule) -> None:
+    writes = node.node.writes
+    writes.cluster_clock.follow(writes.catalog.now_ms + rule.lifetime_ms, node.node.clock())
+
+
+@pytest.fixture
+def constant_review(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refused_logins, "_REVIEW_S", 0)
+
+
+@pytest.mark.usefixtures("constant_review")
+async def test_only_a_genuine_expired_jwt_is_a_problem(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    for text in (signed(OTHER_KEY, exp=1), signed(None, "none", exp=1), signed(aud="vault", exp=1)):
+        with pytest.raises(Unauthenticated):
+            await read_status(with_jwt(node, Path(rule.jwks_file).with_name("jwt"), text))
+    with pytest.raises(Unauthenticated):
+        await read_status(connection_string_for(node, token_of(bytes(SECRET_BYTES))))
+    assert not reviewed_problems(node)
+
+    stale = with_jwt(node, Path(rule.jwks_file).with_name("jwt"), signed(exp=1))
+    with pytest.raises(TokenExpired):
+        await read_status(stale)
+    assert reviewed_problems(node) == ["error"]
+    assert "orders@prod" in str(node.node.problems.current())
+    assert not node.node.problems.current(with_private=False)
+    assert node.node.is_ready()[0]
+
+    await log_in(node, signed())
+    assert not reviewed_problems(node)
+
+    with pytest.raises(TokenExpired):
+        await read_status(stale)
+    assert reviewed_problems(node) == ["warning"]
+
+
+@pytest.mark.usefixtures("constant_review")
+async def test_client_that_never_renews_its_token_is_a_problem_for_a_while(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await administer(node, "trust", rule=rule)
+    async with connected(node, (await log_in(node, signed())).token) as idle:
+        expire_tokens(node, rule)
+        await idle.fault(0)
+    assert reviewed_problems(node) == ["error"]
+
+    monkeypatch.setattr(refused_logins, "LOCKED_OUT_S", -1)
+    assert not reviewed_problems(node)
+
+
+@pytest.mark.usefixtures("constant_review")
+async def test_expired_token_of_a_renewed_workload_is_a_problem_only_if_it_persists(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await administer(node, "trust", rule=rule)
+    old = connection_string_for(node, (await log_in(node, signed())).token)
+    expire_tokens(node, rule)
+    await log_in(node, signed())
+    for renewal_s, expected in ((3_600, []), (0, ["warning"])):
+        monkeypatch.setattr(refused_logins, "RENEWAL_S", renewal_s)
+        with pytest.raises(TokenExpired):
+            await read_status(old)
+        assert reviewed_problems(node) == expected
+
+
+@pytest.mark.usefixtures("constant_review")
+async def test_every_node_reports_an_expired_static_token_until_it_is_revoked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (secret := tmp_path / "secret").write_text(generate_cluster_secret())
+    async with Cluster(tmp_path, "ab", secret_file=str(secret)) as cluster:
+        await cluster.start()
+        a, b = cluster.up.values()
+        await wait_until(lambda: a.node.is_ready()[0], "the node is ready")
+        await administer(a, "secure")
+        old = token_of(bytes(SECRET_BYTES))
+        await administer(a, "allow", "ci", Grants(resolve=("*",)), sha256_of(old), ms=1)
+        await wait_until(lambda: a.node.catalog.identities.by_expired_hash, "the token has expired")
+        assert not reviewed_problems(a)
+
+        with pytest.raises(TokenExpired):
+            await read_status(connection_string_for(a, old))
+        await wait_until(lambda: login_problems(b) == ["error"], "the peer reports the refusal")
+
+        await administer(a, "revoke", "ci")
+        monkeypatch.setattr(refused_logins, "_RELAYED_S", 0)
+        await wait_until(lambda: not login_problems(a) + login_problems(b), "the problem ends")
+
+
 async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRule) -> None:
     key = rsa.generate_private_key(65537, 2048)
     for named, accepted in ({}, ["RS256", "RS512", "PS256"]), ({"alg": "RS512"}, ["RS512"]):
@@ -393,8 +494,8 @@ async def test_client_uses_its_caches_until_it_can_log_in_again(
             file.write_text(signed())
             keys.unlink()
             node.features.workload_logins.issuers._issuers.clear()
-        writes, channel = node.node.writes, core_of(registry).channel
-        writes.cluster_clock.follow(writes.catalog.now_ms + rule.lifetime_ms, node.node.clock())
+        channel = core_of(registry).channel
+        expire_tokens(node, rule)
         await wait_until(lambda: isinstance(channel.refusal, TokenExpired), "the login has expired")
 
         assert len((await registry.resolve("orders")).records) == 1

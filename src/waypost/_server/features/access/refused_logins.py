@@ -1,0 +1,128 @@
+"""Report the identities that are refused because their token or JWT has expired.
+
+Only a credential that was once valid counts, so a forged one cannot raise a problem. A connection
+that a node closes because its token has expired counts too, which covers the clients that never
+try again. Each node repeats its problems to its peers, so that all nodes report them.
+"""
+
+from math import inf
+from typing import Final, NamedTuple
+
+import msgspec
+
+from waypost._protocol.problems import NodeProblem
+from waypost._protocol.trust_rules import rule_name_of
+from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.registry.auth.connections import RECENT_S
+from waypost._server.registry.auth.token_expiry import has_passed
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.problems import listed
+
+LOCKED_OUT_S: Final = 300
+"""How long an identity without a valid token is reported after its last refusal.
+
+Its client may not try again, and the eviction pause keeps its instances for as long.
+"""
+RENEWAL_S: Final = 10
+"""How long a workload may present an expired token. Many log in again only when it is refused."""
+IDENTITIES_MAX: Final = 1_000
+"""The number of refused identities to track, which take about 2 ms to review."""
+_REVIEW_S: Final = 1
+"""The interval between reviews, which is short compared with any alert."""
+_RELAYED_S: Final = 5 * _REVIEW_S
+"""How long a peer's problem lasts unless it is repeated, which allows for a busy peer."""
+
+_decode_problems: Final = msgspec.msgpack.Decoder(list[NodeProblem]).decode
+
+
+class _Refusal(NamedTuple):
+    last_s: float
+    counts_from_s: float
+    """The time from which a refusal counts although the identity has a valid token."""
+    valid_until_ms: float
+    """The end of the identity's tokens at the last refusal. A later end means a new token."""
+
+
+class RefusedLogins:
+    """The recent refusals of expired tokens and JWTs."""
+
+    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
+        self._node = node = registry.node
+        self._refusals: dict[str, _Refusal] = {}
+        self._own: dict[str, NodeProblem] = {}
+        self._relayed: dict[str, tuple[NodeProblem, float]] = {}
+        """The latest problem of any peer for each subject, and the time of its arrival."""
+        self._reviewed_s = -inf
+        self._channel = node.peers.channel("refused logins", self._take_relayed)
+        registry.connection_tracker.on_expired_token.append(self._note_token)
+        issuers.on_expired_jwt.append(self._note)
+        node.on_tick.append(self._review)
+        node.problems.add(self._problems, is_private=True)
+
+    def _now_s(self) -> float:
+        return self._node.clock() / 1e9
+
+    def _note_token(self, name: str) -> None:
+        self._note(name, RENEWAL_S if rule_name_of(name) else 0)
+
+    def _note(self, name: str, grace_s: float = 0) -> None:
+        now_s, before = self._now_s(), self._refusals.pop(name, None)
+        counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
+        self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
+        if len(self._refusals) > IDENTITIES_MAX:
+            del self._refusals[next(iter(self._refusals))]
+
+    def _valid_until_ms(self, name: str) -> float:
+        """Return the cluster time at which an identity's last token expires, or 0 if it has."""
+        identity = self._node.catalog.identities.by_name.get(name)
+        ends = [each.until_ms for each in identity.credentials] if identity else []
+        if not all(ends):
+            return inf
+        return max(ends) if ends and not has_passed(self._node, max(ends)) else 0
+
+    def _review(self) -> None:
+        if (now_s := self._now_s()) - self._reviewed_s < _REVIEW_S:
+            return
+        self._reviewed_s, table = now_s, self._node.catalog.identities
+        locked_out, refused = list[str](), list[str]()
+        for name, refusal in list(self._refusals.items()):
+            until_ms = self._valid_until_ms(name)
+            if (
+                until_ms > refusal.valid_until_ms
+                or now_s - refusal.last_s > (RECENT_S if until_ms else LOCKED_OUT_S)
+                or not (name in table.by_name or rule_name_of(name) in table.rules)
+            ):
+                del self._refusals[name]
+            elif not until_ms:
+                locked_out.append(name)
+            elif refusal.last_s >= refusal.counts_from_s:
+                refused.append(name)
+        problems = [] if self._node.is_cut_off else _describe(locked_out, refused)
+        self._own = {each.subject: each for each in problems}
+        if problems:
+            self._channel.broadcast(msgspec.msgpack.encode(problems))
+
+    async def _take_relayed(self, body: bytes) -> bytes:
+        for problem in _decode_problems(body):
+            self._relayed[problem.subject] = problem, self._now_s()
+        return b""
+
+    def _problems(self) -> list[NodeProblem]:
+        since_s = self._now_s() - _RELAYED_S
+        relayed = {key: each for key, (each, at_s) in self._relayed.items() if at_s > since_s}
+        return list((relayed | self._own).values())
+
+
+def _describe(locked_out: list[str], refused: list[str]) -> list[NodeProblem]:
+    problems: list[NodeProblem] = []
+    fix = "Repair the issuer of a workload, or give the client a token from 'waypost rotate NAME'."
+    if locked_out:
+        message = f"The tokens or JWTs of {listed(sorted(locked_out))} have expired. {fix}"
+        problems.append(NodeProblem("LoginFailing", "error", message, "expired identities"))
+    if refused:
+        message = (
+            f"Some clients of {listed(sorted(refused))} present an expired token or JWT, although "
+            f"the identity still has a valid token. {fix}"
+        )
+        problems.append(NodeProblem("LoginFailing", "warning", message, "expired credentials"))
+    return problems
