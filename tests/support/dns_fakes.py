@@ -56,6 +56,9 @@ class FakeCatalog:
     def routing(self, name: str) -> RoutingRule | None:
         return self.rules.get(name)
 
+    def awaits_providers(self, names: tuple[str, ...]) -> bool:
+        return False
+
     def hides(self, name: str) -> bool:
         return False
 

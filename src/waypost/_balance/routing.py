@@ -23,7 +23,8 @@ from waypost._balance.policy_names import PolicyName, create_policy
 from waypost._balance.split import Split, golden_sequence
 from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
-from waypost.model import is_resolvable
+from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost.model import Record, is_resolvable
 
 _ATTEMPTS_PER_VERSION: Final = 2
 """The number of failed attempts after which a call prefers the other versions.
@@ -31,6 +32,11 @@ _ATTEMPTS_PER_VERSION: Final = 2
 One failure is usually the instance's fault, and leaving the version then would send all retries to
 a small canary. With the default of three attempts, the last one still escapes a broken version.
 """
+
+
+def _may_be_spare(record: Record) -> bool:
+    # An unconfirmed instance must not make its version count as usable.
+    return is_resolvable(record) and not is_unconfirmed(record)
 
 
 class Versions:
@@ -110,7 +116,7 @@ class Routing:
             used = set(usable)
             for version, some in members.items():
                 endpoints = tuple(each for each in some if each in used)
-                spares = tuple(e for e in some if e not in used and is_resolvable(e.record))
+                spares = tuple(e for e in some if e not in used and _may_be_spare(e.record))
                 if not endpoints:  # Pinned calls and retries can still reach the version.
                     endpoints, spares = spares, ()
                 if endpoints:

@@ -70,7 +70,9 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
         starts = [each.name for each in recovery.survivors if each.is_taken]
         echo(
             f"Recovery is complete. Start {' and '.join(starts)} as before, then add the "
-            "other nodes as new members."
+            "other nodes as new members.",
+            "Recent changes to splits may be lost, and running rollouts will be paused, so review "
+            "them with 'waypost split'.",
         )
     else:
         echo("Nothing was changed. Pass --accept-data-loss to recover without a prompt.")

@@ -260,6 +260,8 @@ def restore(
         f"Created the new cluster {restored.cluster} from a snapshot of cluster "
         f"{restored.from_cluster}.",
         f"Start it with 'waypost serve --data-dir {data_dir}{named}' and its usual options.",
+        "Instances are unconfirmed until their providers return. Splits are as in the snapshot, "
+        "and its running rollouts will be paused, so review them with 'waypost split'.",
     )
     if restored.fingerprint:
         echo(f"Clients can connect if their connection string ends in #{restored.fingerprint}.")

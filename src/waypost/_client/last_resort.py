@@ -37,6 +37,7 @@ from waypost._protocol import wire
 from waypost._protocol.preference import Preference
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
 from waypost.errors import WaypostError
 from waypost.model import (
     Change,
@@ -139,7 +140,8 @@ class LastResort:
             record, instance_id = change.record, change.record.instance.id
             for records in (self._removed, self._listed, self.usable):
                 records.pop(instance_id, None)
-            may_have_expired = change.kind == "down" and record.why.startswith(_MAY_HAVE_EXPIRED)
+            why = without_mark(record.why)
+            may_have_expired = change.kind == "down" and why.startswith(_MAY_HAVE_EXPIRED)
             if may_have_expired and not record.site and is_resolvable(record):
                 self._removed[instance_id] = _marked(record)
                 if instance_id not in self._unresponsive:
@@ -343,7 +345,8 @@ def _by_version(records: Iterable[Record]) -> Iterable[list[Record]]:
 
 
 def _marked(record: Record) -> Record:
-    return replace(record, suspect=True, why=WHY_LAST_RESORT)
+    why = with_mark(WHY_LAST_RESORT) if is_unconfirmed(record) else WHY_LAST_RESORT
+    return replace(record, suspect=True, why=why)
 
 
 async def _may_be_up(instance: Instance, names: HostNames) -> bool:

@@ -42,6 +42,7 @@ from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import HOLD_MAX_S
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source, is_resolvable
 
@@ -345,7 +346,7 @@ class LiveView:
             self.rule, self._saved_at = self._next_rule, 0.0
         self._missing = None
         if self.view.held and self._hold is None:
-            self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
+            self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
         self._notify(reported)
 
     def _wait_for_node(self) -> None:
@@ -403,7 +404,10 @@ class LiveView:
         self.error = error
         self._notify_followers([])
 
-    def _lapse(self) -> None:
+    def _lapse(self, held_s: float) -> None:
+        if self.view.held and held_s < HOLD_MAX_S and self.view.awaits_providers:
+            self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, held_s + HOLD_S)
+            return
         self._hold = None
         self._notify(self.view.lapse())
 

@@ -50,6 +50,7 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
+from waypost._protocol.unconfirmed import is_awaited
 from waypost._protocol.wire import ServiceSummary
 from waypost.errors import Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
@@ -608,6 +609,11 @@ class Registry:
             is_behind = known is not None and is_older(cluster, revision, max(0, as_of_ms), known)
             if is_behind and (result := self._recall(service, query)) is not None:
                 return result
+        if resolved.records and not wants_fresh and all(map(is_awaited, resolved.records)):
+            # An entry from the disk may be even older than the backup.
+            own = self._recall(service, query)
+            if own and own.source != "disk" and not all(map(is_awaited, own.records)):
+                return own
         self._channel.saw(revision)
         if query.is_plain and live_view is None:
             entry = self._cache.known(service, cluster, as_of_ms, resolved.records, revision)

@@ -6,7 +6,8 @@ events produce no changes.
 
 An in-memory registry restarts with a new cluster id and no instances. Instances that are missing
 from its first snapshot are therefore retained for a while, and are reported as removed only if
-their providers do not register them again. This hides the restart from consumers.
+their providers do not register them again. This hides the restart from consumers. After a restore,
+the view also retains its own records in place of unconfirmed ones.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
 the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
@@ -18,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.unconfirmed import is_awaited, is_unconfirmed, with_mark
 from waypost.model import Change, InstanceId, Record, Revision, ServiceName, Source
 
 WHY_MISSED: Final = "no longer registered"
@@ -31,7 +33,7 @@ class View:
     The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
     """
 
-    __slots__ = ("cluster", "held", "records", "revision", "source")
+    __slots__ = ("_deferred", "cluster", "held", "records", "revision", "source")
 
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
@@ -45,6 +47,14 @@ class View:
         """
         self.held: set[Key] = set()
         """The instances that the view keeps temporarily after the registry has lost its data."""
+        self._deferred: dict[Key, Record] = {}
+        """The registry's unconfirmed records of held instances."""
+
+    @property
+    def awaits_providers(self) -> bool:
+        """Whether a restored registry still waits for the provider of a usable instance."""
+        deferred = not self.held.isdisjoint(self._deferred)
+        return deferred or any(map(is_awaited, self.records.values()))
 
     def resume_at(self, cluster: str) -> Revision:
         """Return the revision to resume a watch from, or 0 to request a snapshot."""
@@ -67,11 +77,14 @@ class View:
             # the client used previously. Ignore the snapshot and keep the newer records.
             self.source = "follower"
             return []
-        fresh = {_key(record) for record in records}
         if self.cluster not in ("", cluster):
-            self.held = {key for key in self.records if key not in fresh}
-        else:
-            self.held -= fresh
+            self.held = set(self.records)
+        self._deferred = {}
+        for record in records if self.held else ():
+            if not is_awaited(record):
+                self.held.discard(_key(record))
+            elif _key(record) in self.held:
+                self._deferred[_key(record)] = record
         changes = self._become(records, revision)
         self.cluster, self.revision, self.source = cluster, revision, "follower"
         return changes
@@ -92,7 +105,7 @@ class View:
             if change.kind == "down":
                 if before is not None:
                     del self.records[key]
-                    reported.append(change)
+                    reported.append(_removal_of(before, change))
                 continue
             self.records[key] = change.record
             kind = "up" if before is None else "changed"
@@ -126,30 +139,24 @@ class View:
         """Remove the stale instances listed in ``held``, and return the resulting changes.
 
         An instance is stale if its provider did not register it again after the registry lost its
-        data.
+        data. If the registry lists it as unconfirmed, that record replaces the view's own.
         """
-        gone = [key for key in self.records if key in self.held]
-        self.held = set()
-        return [_down(self.records.pop(key), self.revision) for key in gone]
+        held, deferred = self.held, self._deferred
+        self.held, self._deferred = set(), {}
+        current = (deferred.get(key) if key in held else own for key, own in self.records.items())
+        return self._become(list(filter(None, current)), self.revision)
 
     def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
         before = self.records
         after = {_key(record): record for record in records}
-        changes = diff(before, after, revision, keep=self.held)
         for key in before:
             if key in self.held:
                 after[key] = before[key]
         self.records = after
-        return changes
+        return diff(before, after, revision)
 
 
-def diff(
-    before: dict[Key, Record],
-    after: dict[Key, Record],
-    revision: Revision,
-    *,
-    keep: set[Key] | frozenset[Key] = frozenset(),
-) -> list[Change]:
+def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision) -> list[Change]:
     """Return the changes between two states, with additions and updates in revision order.
 
     Removals come last. A consumer that applies the changes in order therefore learns about new
@@ -163,16 +170,21 @@ def diff(
         elif old is not record and not _is_same(old, record):
             changes.append(Change(record.revision, "changed", record, record.since_ms))
     changes.sort(key=_revision)
-    changes += [
-        _down(record, revision)
-        for key, record in before.items()
-        if key not in after and key not in keep
-    ]
+    changes += [_down(record, revision) for key, record in before.items() if key not in after]
     return changes
 
 
 def _down(record: Record, revision: Revision) -> Change:
-    return Change(revision, "down", msgspec.structs.replace(record, why=WHY_MISSED), 0)
+    last = msgspec.structs.replace(record, why=WHY_MISSED)
+    return _removal_of(record, Change(revision, "down", last, 0))
+
+
+def _removal_of(before: Record, change: Change) -> Change:
+    """Return a removal whose reason still shows if the view's record was unconfirmed."""
+    if not is_unconfirmed(before):
+        return change
+    record = msgspec.structs.replace(change.record, why=with_mark(change.record.why))
+    return msgspec.structs.replace(change, record=record)
 
 
 def _is_same(a: Record, b: Record) -> bool:

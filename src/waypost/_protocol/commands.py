@@ -592,6 +592,15 @@ class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False
     epoch: int
 
 
+class MarkRestored(msgspec.Struct, frozen=True, array_like=True, tag=63, gc=False):
+    """Make the instances unconfirmed and pause the rollouts, because the log has lost writes.
+
+    ``cluster`` is the id that the restore gave the registry. The command applies once for each id.
+    """
+
+    cluster: str
+
+
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
     """Raise the cluster version, unless it is already higher. The command returns the new version.
 
@@ -662,6 +671,7 @@ Command = (
     | LogOut
     | TrustCommand
     | RaiseVersion
+    | MarkRestored
     | ActFor
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}

@@ -6,6 +6,7 @@
 3. The other versions with a share.
 4. The versions that the split does not list.
 5. The versions that the split lists with a share of 0, as it does after a rollback.
+6. The unconfirmed instances of a restored registry, which keep this order among themselves.
 
 In steps 4 and 5, healthy instances precede suspect ones too. Without a split, all versions are
 unlisted, so suspect instances are used only if the whole service has no healthy instance.
@@ -15,11 +16,20 @@ from collections.abc import Iterable
 from typing import Final
 
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost.model import Record, is_resolvable
 
 SHARED: Final = 0
 UNLISTED: Final = 1
 ROLLED_BACK: Final = 2
+
+Claim = tuple[str, bool, bool]
+"""An instance's version, whether the instance is suspect, and whether it is unconfirmed."""
+
+
+def claim_of(record: Record) -> Claim:
+    """Return the properties that decide an instance's place in the order."""
+    return record.instance.version, record.suspect, is_unconfirmed(record)
 
 
 def tier_of(rule: RoutingRule | None, version: str) -> int:
@@ -45,33 +55,37 @@ class Preference:
         self._rule = rule
         self._healthy: set[str] = set()
         """The versions that have a healthy instance."""
-        self._best = ROLLED_BACK, True
-        """The best tier with an instance, and whether all of its instances are suspect."""
+        self._best = True, ROLLED_BACK, True
+        """Whether the best instance is unconfirmed, its tier, and whether it is suspect."""
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
         """Take an instance into account, unless its health or its weight rules it out."""
         if is_resolvable(record):
-            self.add_version(record.instance.version, is_suspect=record.suspect)
+            self.add_claim(claim_of(record))
 
-    def add_version(self, version: str, *, is_suspect: bool) -> None:
-        """Take a usable instance of a version into account."""
+    def add_claim(self, claim: Claim) -> None:
+        """Take a usable instance into account."""
+        version, is_suspect, is_restored = claim
         if version not in self._healthy:
-            self._best = min(self._best, (tier_of(self._rule, version), is_suspect))
+            self._best = min(self._best, (is_restored, tier_of(self._rule, version), is_suspect))
             if not is_suspect:
                 self._healthy.add(version)
 
-    def uses_suspects_of(self, version: str) -> bool:
-        """Return True if no instance precedes the suspect instances of a version."""
+    def uses(self, claim: Claim) -> bool:
+        """Return True if a usable instance is not suspect, or if no instance precedes it."""
+        version, is_suspect, is_restored = claim
+        if not is_suspect:
+            return True
         tier = tier_of(self._rule, version)
-        return version not in self._healthy if tier == SHARED else (tier, True) <= self._best
+        if tier == SHARED:
+            return version not in self._healthy and is_restored <= self._best[0]
+        return (is_restored, tier, True) <= self._best
 
     def is_resolvable(self, record: Record) -> bool:
         """Return True if an instance is healthy, or is a suspect instance that is used."""
-        return is_resolvable(record) and (
-            not record.suspect or self.uses_suspects_of(record.instance.version)
-        )
+        return is_resolvable(record) and (not record.suspect or self.uses(claim_of(record)))
 
 
 def without_unused_suspects(records: list[Record], rule: RoutingRule | None) -> list[Record]:
@@ -80,12 +94,8 @@ def without_unused_suspects(records: list[Record], rule: RoutingRule | None) -> 
         return records
     preference = Preference(rule)
     for record in records:
-        preference.add_version(record.instance.version, is_suspect=record.suspect)
-    return [
-        record
-        for record in records
-        if not record.suspect or preference.uses_suspects_of(record.instance.version)
-    ]
+        preference.add_claim(claim_of(record))
+    return [record for record in records if preference.uses(claim_of(record))]
 
 
 def resolvable(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:

@@ -36,6 +36,7 @@ INTERNAL = {
     # Only nodes write these, so they never appear in a client's frame.
     *(commands.ReapCheck, commands.ReportSilence, commands.ReportRefusal, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
+    commands.MarkRestored,
     *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
     # The key commands that the other APIs use.

@@ -10,6 +10,7 @@ import pytest
 from tests.support.etcd import EtcdServer
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless, running
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
@@ -20,6 +21,7 @@ from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import CorruptData, Invalid
+from waypost.model import Instance
 
 
 def settings_of(server: EtcdServer) -> EtcdSettings:
@@ -56,6 +58,23 @@ async def test_newly_started_diskless_node_detects_a_restore(
     async with diskless(settings) as a:
         assert set(a.local()) == {"o-0", "o-1"}
         assert len(ids | {a.node.cluster}) == 3
+
+
+async def test_instances_are_unconfirmed_after_an_accepted_restore(
+    server: EtcdServer, tmp_path: Path
+) -> None:
+    settings = settings_of(server)
+    async with diskless(settings) as a:
+        await a.registry.register(Instance("orders", "leased", "127.0.0.1", 80), ttl_ms=600_000)
+        server.ctl("snapshot", "save", str(tmp_path / "backup"))
+    await asyncio.to_thread(server.restore, tmp_path / "backup")
+
+    async with diskless(settings, accept_data_loss=True) as a:
+        assert is_unconfirmed(a.node.catalog.services.record(("orders", "leased")))
+        await a.registry.renew("orders", "leased")
+        async with diskless(settings, "b") as b:
+            await b.node.barrier()
+            assert not b.node.catalog.services.record(("orders", "leased")).suspect
 
 
 async def test_rollback_of_files_stops_running_and_later_nodes(

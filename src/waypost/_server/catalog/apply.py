@@ -32,6 +32,7 @@ from waypost._protocol.commands import (
     LogBatch,
     LogIn,
     LogOut,
+    MarkRestored,
     OpenLockSession,
     Outcome,
     Override,
@@ -68,6 +69,7 @@ from waypost._server.catalog import (
     lock_sessions,
     nodes,
     overrides,
+    restores,
     routing,
     transactions,
     trust,
@@ -188,6 +190,7 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     PutInvite: trust.put_invite,
     AdmitNode: trust.admit_node,
     DismissNode: trust.dismiss_node,
+    MarkRestored: restores.mark_restored,
     RaiseVersion: _raise_version,
 }
 """The handler of each command type."""

@@ -17,13 +17,16 @@ from msgspec.structs import replace
 
 from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
 from waypost._protocol.health_checks import (
+    DIALLED_KINDS,
     Check,
     CheckKey,
     CheckState,
     NodeName,
     cut_output,
+    is_agent_session,
     is_paused_agent,
 )
+from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
@@ -40,6 +43,8 @@ The limit bounds both memory use and the number of probes that the nodes must ru
 """
 WHY_CONNECTION_LOST: Final = "connection lost"
 WHY_AGENT_SILENT: Final = "agent is silent; eviction is paused"
+SIGNS_OF_LIFE: Final = frozenset(("ttl", "script", *DIALLED_KINDS))
+"""The kinds of checks whose results show whether their target is running."""
 
 
 # Command handlers
@@ -106,12 +111,38 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     output = cut_output(command.output)
     if before.status != command.status:
         state = replace(before, status=command.status, output=output, since_ms=catalog.now_ms)
-    elif before.output != output:
-        state = replace(before, output=output)
     else:
-        return 0
-    _set_state(catalog, command.node, record, states, state)
+        state = replace(before, output=output)
+    if state != before:
+        _set_state(catalog, command.node, record, states, state)
+    if command.status != "critical":
+        for each in confirmed_by(catalog, state):
+            health, why = each.health, without_mark(each.why)
+            _update_record(catalog, each, health, why, is_suspect=False)
     return 0
+
+
+def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
+    """Return the unconfirmed instances that a good result of a check confirms.
+
+    An agent's session confirms none. The agent registers the instances that still exist again.
+    """
+    if not catalog.restored_as or state.check.kind not in SIGNS_OF_LIFE or is_agent_session(state):
+        return []
+    keys = [(state.service, state.id)]
+    if state.node:
+        keys = [
+            key
+            for key in catalog.nodes.on(state.node)
+            if not any(own.check.kind in SIGNS_OF_LIFE for own in catalog.checks.own(key))
+        ]
+    return [
+        record
+        for record in map(catalog.services.record, keys)
+        if is_unconfirmed(record)
+        and not record.session
+        and record.instance.id not in catalog.services.by_name[record.instance.service].orphans
+    ]
 
 
 # Effects of instance and node commands on checks
@@ -161,7 +192,8 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
         record = catalog.services.record(key)
         checked = checks.instances.get(key) or _declared(record)
         health, why = checks.put(key, node, checked)
-        if record.session or key[1] in catalog.services.by_name[key[0]].orphans:
+        is_orphan = key[1] in catalog.services.by_name[key[0]].orphans
+        if record.session or is_orphan or is_unconfirmed(record):
             _update_record(catalog, record, health, why, record.suspect)
         else:
             why = why or (WHY_AGENT_SILENT if is_paused else "")
@@ -261,7 +293,9 @@ def _update_record(
     """Update an instance's record if any of the given values differs from the stored one."""
     # A suspect instance (one whose client has disconnected) must always have a reason. Keep the
     # existing reason if the health is unchanged. Otherwise, use "connection lost".
-    if is_suspect and not why:
+    if is_suspect and is_unconfirmed(record):
+        why = with_mark(why)
+    elif is_suspect and not why:
         why = record.why if health == record.health else WHY_CONNECTION_LOST
     if (health, why, is_suspect) == (record.health, record.why, record.suspect):
         return
@@ -288,7 +322,7 @@ def _declared(record: Record) -> CheckedInstance:
 
     The record's current health becomes the instance's declared health.
     """
-    why = "" if record.why == WHY_CONNECTION_LOST else record.why
+    why = "" if record.why == WHY_CONNECTION_LOST else without_mark(record.why)
     return CheckedInstance(record.health, why, ())
 
 

@@ -22,6 +22,7 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.health_checks import worst
+from waypost._protocol.unconfirmed import without_mark
 from waypost._server.catalog import overrides
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
@@ -137,7 +138,7 @@ def _register_again(
     health, why, since_ms = command.health, command.why, catalog.now_ms
     if before.health == "draining" and incarnation == held.incarnation:
         # Re-registering must not undo a drain that an operator requested.
-        health, why = "draining", before.why
+        health, why = "draining", without_mark(before.why)
     if given.node or held.node or catalog.checks.instances:
         if given.node != held.node:
             instance_moved(catalog, given, held.node)

@@ -19,12 +19,13 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._server.catalog.checks import WHY_CONNECTION_LOST
+from waypost._protocol.unconfirmed import is_unconfirmed, without_mark
+from waypost._server.catalog.checks import WHY_AGENT_SILENT, WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry, key_of
-from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX, Session
 from waypost.errors import Invalid
 from waypost.model import Attachment, Record, ServiceName, SessionId
 
@@ -113,7 +114,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         for record in records[:granted]:
             _evict(catalog, service, record, reason)
         for record in records[granted:]:
-            _set_suspect(catalog, record, True, _own_reason(record) or reason, "")
+            _set_suspect(catalog, record, True, own_reason(record) or reason, "")
         evicted += granted
     _close(catalog, session)
     return evicted
@@ -159,14 +160,16 @@ def _distrust(catalog: Catalog, session: Session, why: str) -> int:
 
 
 def _trust(catalog: Catalog, session: Session) -> None:
+    is_lease = session.id.startswith(LEASE_PREFIX)
     for record in catalog.held(session):
-        if record.suspect:
-            _set_suspect(catalog, record, False, _own_reason(record), session.id)
+        if record.suspect and (is_lease or not is_unconfirmed(record)):
+            _set_suspect(catalog, record, False, own_reason(record), session.id)
 
 
-def _own_reason(record: Record) -> str:
+def own_reason(record: Record) -> str:
     """Return an instance's reason, or "" if it only explains why the instance is suspect."""
-    return "" if record.why in (WHY_PAUSED, WHY_CONNECTION_LOST) else record.why
+    why = without_mark(record.why)
+    return "" if why in (WHY_PAUSED, WHY_CONNECTION_LOST, WHY_AGENT_SILENT) else why
 
 
 def _set_suspect(

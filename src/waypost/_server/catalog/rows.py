@@ -15,11 +15,13 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.unconfirmed import WHY_UNCONFIRMED, is_unconfirmed
 from waypost.model import Instance, InstanceId, Record, ServiceName
 
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
+_MARK: Final = WHY_UNCONFIRMED.encode()
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
@@ -47,6 +49,11 @@ def by_version(rows: Iterable[Row]) -> dict[str, list[Row]]:
     for row in rows:
         groups[_unpack_head(row).instance.version].append(row)
     return groups
+
+
+def confirmed(rows: Iterable[Row]) -> Iterator[Row]:
+    """Yield the rows of the instances that are not unconfirmed, without decoding them."""
+    return (row for row in rows if _MARK not in row or not is_unconfirmed(unpack(row)))
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:

@@ -33,6 +33,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     34 Gone     [34, [[[service, id], time at which the overridden instance was removed], ...]]
     35 Rules    [35, [[service, routing rule], ...]]
     36 Rerouted [36, floor revision, floor time, [change to a routing rule, ...]]
+    37 Restored [37, [[cluster id, cluster time]]], if the registry was ever restored
 
 The frames appear in this order:
 
@@ -41,7 +42,7 @@ The frames appear in this order:
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows and Bulk.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
-6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone and Rules.
+6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone, Rules and Restored.
 7. The history, which consists of Rerouted and Block frames and one Latest.
 
 Sessions, clients, services, instances, orphans and checks are written in catalog order. That order
@@ -64,6 +65,7 @@ from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._protocol.versions import NEWEST
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
@@ -216,6 +218,10 @@ class _Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     rows: list[tuple[ServiceName, RoutingRule]]
 
 
+class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
+    rows: list[tuple[str, int]]
+
+
 class _Rerouted(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
     floor: Revision
     floor_ms: int
@@ -279,7 +285,15 @@ class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fa
 
 
 _TableFrame = (
-    _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
+    _Checked
+    | _NodeChecks
+    | _Nodes
+    | _CheckRevisions
+    | _Arrivals
+    | _Layers
+    | _Gone
+    | _Rules
+    | _Restored
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Logouts | _Trusted | _Owned
@@ -382,7 +396,8 @@ def _captured(
     layers, gone = catalog.overrides.layers.copy(), catalog.overrides.gone.copy()
     table_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
     rules = catalog.routing_rules.copy()
-    table_rows += len(layers) + len(gone) + len(rules)
+    restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
+    table_rows += len(layers) + len(gone) + len(rules) + len(restores)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -413,6 +428,7 @@ def _captured(
         map(_Layers, _batches(layers.items(), _CHECKED_PER_FRAME)),
         map(_Gone, _batches(gone.items())),
         map(_Rules, _batches(rules.items(), _CHECKED_PER_FRAME)),
+        map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
     )
@@ -743,7 +759,8 @@ class _Loader:
             elif record.suspect:
                 if instance_id in service.orphans:
                     self._orphans += 1
-                elif not record.instance.node:  # Otherwise its agent is silent.
+                # An instance on a node is also suspect while its agent is silent.
+                elif not (record.instance.node or is_unconfirmed(record)):
                     raise _damaged(
                         f"instance {instance_id!r} of {name!r} is an orphan but is not listed "
                         "as one"
@@ -781,6 +798,9 @@ class _Loader:
                 self._catalog.overrides.gone.update(payload.rows)
             case _Rules():
                 self._catalog.routing_rules.update(payload.rows)
+            case _Restored():
+                for row in payload.rows:
+                    self._catalog.restored_as, self._catalog.restored_ms = row
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions

@@ -8,6 +8,7 @@ from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, covers
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import without_mark
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
@@ -123,6 +124,10 @@ class Catalog:
         Serial numbers identify instance incarnations and session attachments. The value may exceed
         ``revision``.
         """
+        self.restored_as = ""
+        """The cluster id that the last restore assigned, or empty if there was no restore."""
+        self.restored_ms = 0
+        """The cluster time of that restore."""
         self.services = ServiceTable()
         self.sessions = SessionTable()
         self.checks = CheckTable()
@@ -237,7 +242,9 @@ class Catalog:
         Unlike ``record.health``, the returned health does not take check results into account.
         """
         checked = self.checks.instances.get(key_of(record))
-        return (record.health, record.why) if checked is None else (checked.declared, checked.why)
+        if checked is None:
+            return record.health, without_mark(record.why)
+        return checked.declared, checked.why
 
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None

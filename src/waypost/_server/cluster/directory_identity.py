@@ -47,6 +47,8 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """True if this node created a registry whose first log entry must enable authentication."""
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
+    is_restored: bool = False
+    """True if the directory was created from a backup."""
     fingerprint: str = ""
     """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
     claimed_by: str = ""

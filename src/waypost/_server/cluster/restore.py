@@ -165,6 +165,9 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
             [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]
         )
         wal.close()
-        write_identity(disk, DirectoryIdentity(cluster=cluster, node=name, nid=nid, epoch=epoch))
+        identity = DirectoryIdentity(
+            cluster=cluster, node=name, nid=nid, epoch=epoch, is_restored=True
+        )
+        write_identity(disk, identity)
     finally:
         disk.shut()

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -30,13 +31,14 @@ from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.routing import RoutingRule, validate_rule
+from waypost._protocol.unconfirmed import HOLD_MAX_S, is_awaited
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Rules, Site, Updates
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, TooStale, WaypostError
-from waypost.model import Query, Record, Revision, ServiceName, validate_instance
+from waypost.model import InstanceKey, Query, Record, Revision, ServiceName, validate_instance
 
 log = logging.getLogger("waypost.cluster.sites")
 
@@ -150,14 +152,15 @@ class SiteLink:
         self._rules: dict[ServiceName, RoutingRule | None] = {}
         """The rules that take effect with the next event of the watch."""
         self._held: Updates = {}
-        """The instances that disappeared when the remote site was recreated or restored.
+        """The instances that were lost or unconfirmed when the site was recreated or restored.
 
-        This node delays removing these instances, so that their providers have time to register
-        them again.
+        This node delays these updates, so that the providers have time to register again.
         """
+        self._awaited: set[InstanceKey] = set()
+        """The usable instances that the remote site lists as unconfirmed."""
         self.workers: list[asyncio.Task[None]] = []
         """The tasks that run for as long as the link is open."""
-        self._held_until = 0.0
+        self._held_since_s = -math.inf
         self._changed_at_s = 0.0
         self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
 
@@ -227,7 +230,7 @@ class SiteLink:
         is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
         if not (self._watch_id or is_older or is_undated):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
-            self._parts, self._rules = {}, {}
+            self._parts, self._rules, self._awaited = {}, {}, set()
             watch = wire.Watch("", partial=True, rule=True)
             connection.send_frame(wire.WATCH, self._watch_id, wire.encode(watch))
         # A node on a slow etcd has old data too, but it still accepts writes.
@@ -237,8 +240,11 @@ class SiteLink:
         elif connection is self._watching and not self._parts:
             site.current_at_s = max(site.current_at_s, current_at_s)
             self._set_unready_reason("")
-            if self._held and time.monotonic() > self._held_until:
+            if self._held and not self._is_holding():
                 self._queue.put_nowait(self._drop_held)
+
+    def _is_holding(self) -> bool:
+        return time.monotonic() - self._held_since_s < (HOLD_MAX_S if self._awaited else HOLD_S)
 
     def _set_unready_reason(self, unready_reason: str) -> None:
         is_news = (
@@ -352,6 +358,10 @@ class SiteLink:
         row = None if is_gone else self.site.row_of(replace(record, instance=instance))
         updates.setdefault(instance.service, {})[instance.id] = row
         self._held.get(instance.service, {}).pop(instance.id, None)
+        if not is_gone and is_awaited(record):
+            self._awaited.add((instance.service, instance.id))
+        elif self._awaited:
+            self._awaited.discard((instance.service, instance.id))
 
     async def _replace(self, connection: Connection, revision: Revision) -> None:
         site, cluster = self.site, connection.welcome.cluster
@@ -364,11 +374,14 @@ class SiteLink:
             return
         is_first, self.cluster = not site.cluster, cluster
         if not is_first and cluster != site.cluster:
-            self._held_until = time.monotonic() + HOLD_S
-        gone = self._held if time.monotonic() < self._held_until else updates
+            self._held_since_s = time.monotonic()
+        delayed = self._held if self._is_holding() else updates
         async for name, service in cooperatively(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():
-                gone.setdefault(name, {})[instance_id] = None
+                delayed.setdefault(name, {})[instance_id] = None
+        async for name, instance_id in cooperatively(list(self._awaited)):
+            if instance_id in (site.catalog.service(name) or ()):
+                delayed.setdefault(name, {})[instance_id] = updates[name].pop(instance_id)
         await self._update(revision, updates, rules)
         site.cluster, self._watching = cluster, connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)

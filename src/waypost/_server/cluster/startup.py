@@ -165,10 +165,13 @@ async def open_node(
             guard = ClaimGuard(identity, disk, config.data_dir, is_new=is_new)
             if is_new and config.address and not is_loopback(split_host_port(config.address)[0]):
                 await guard.listen(port)
-        return _open(config, identity, disk, cleanup.close, clock, on_fatal, new_node, guard)
+        node = _open(config, identity, disk, cleanup.close, clock, on_fatal, new_node, guard)
     except BaseException:
         cleanup.close()
         raise
+    if len(node.engine.status.members) == 1:
+        await node.restore.recorded()
+    return node
 
 
 async def _open_over_etcd(
@@ -232,6 +235,9 @@ async def _open_over_etcd(
     )
     if is_new:
         InitialVersion(node, NEWEST).start()
+    if registry_id:
+        node.restore.begin(node.cluster)
+        await node.restore.recorded()
     return node
 
 
@@ -369,6 +375,8 @@ def _open(
         bootstraps_secured=identity.bootstraps_secured,
     )
     InitialVersion(node, identity.initial_version).start()
+    if identity.is_restored or lineage != cluster_id:
+        node.restore.begin(node.cluster)
     node.problems.add(
         lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
     )

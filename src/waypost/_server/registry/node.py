@@ -27,6 +27,7 @@ from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.restores import PENDING, Restore
 from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
@@ -82,6 +83,7 @@ class Node:
         self.offer = self.writes.offer
         """Queue a write (see ``WriteQueue.offer``)."""
         self.awaited = AwaitedWrites()
+        self.restore = Restore(self.writes, clock)
         self.freshness = Freshness(name, clock)
         self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
@@ -118,6 +120,7 @@ class Node:
         self.commands_applied = 0
         self.problems.add(lambda: [] if self.is_cut_off else self.eviction_pause.problems())
         self.problems.add_readiness(self._readiness_problems)
+        self.problems.add_readiness(self.restore.problems)
         self.problems.add(self.ticker.problems)
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
@@ -204,6 +207,8 @@ class Node:
                 "This node has failed and no longer accepts writes. Check its log and restart "
                 "it. Acknowledged writes are not lost."
             )
+        if self.restore.is_pending:
+            raise Unavailable(f"{PENDING} Try again in a moment.")
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size)
 
@@ -350,6 +355,7 @@ class Node:
         now = self.clock()
         self.problems.tick(now)
         self.freshness.tick(now)
+        self.restore.tick()
         self.liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
         if self.expired_instances:

@@ -9,7 +9,7 @@ import heapq
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from waypost._protocol.preference import Preference
+from waypost._protocol.preference import Claim, Preference, claim_of
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
@@ -102,18 +102,18 @@ async def select_in_slices(
     rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
 ) -> list[Row]:
     """Return the rows that ``select`` would choose, working in time slices."""
-    chosen, suspects = list[tuple[str, Row]](), list[tuple[str, str, Row]]()
+    chosen, suspects = list[tuple[str, Row]](), list[tuple[Claim, str, Row]]()
     preference = Preference(rule)
     async for batch in cooperatively(batches(rows)):
         for record in select(map(unpack, batch), query, rule):
-            instance = record.instance
-            preference.add_version(instance.version, is_suspect=record.suspect)
+            instance, claim = record.instance, claim_of(record)
+            preference.add_claim(claim)
             if record.suspect and query.health != "any":
-                suspects.append((instance.version, instance.id, pack(record)))
+                suspects.append((claim, instance.id, pack(record)))
             else:
                 chosen.append((instance.id, pack(record)))
-    async for version, instance_id, row in cooperatively(suspects):
-        if preference.uses_suspects_of(version):
+    async for claim, instance_id, row in cooperatively(suspects):
+        if preference.uses(claim):
             chosen.append((instance_id, row))
     return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
 

@@ -77,7 +77,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         reads, name = self.reads, path[len(_HEALTH_PREFIX) :]
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
-        if reads.catalog.service(name) is None:
+        if reads.catalog.service(name) is None or reads.restore.is_recent:
             return None
         body = cached_entries(self.state, name, is_passing=is_passing)
         if body is None:

@@ -175,6 +175,14 @@ class Call:
         resolved service name, and the ``ConsulState`` of each site to read from.
         """
         state, query = self.state, self.query
+        reads = self.reads if query.datacenter else self.reads.across_sites()
+        if name != OWN_SERVICE and reads.awaits_providers(name):
+            # Consul's clients recognize the first words as a temporary error, and keep their lists.
+            raise ConsulError(
+                500,
+                f"No cluster leader: The registry was just restored, and no provider of {name!r} "
+                "has returned yet. Try again in a few seconds.",
+            )
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
         across = self.reads.across_sites()

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.preference import Preference
+from waypost._protocol.preference import Claim, Preference, claim_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import ServiceEntry
 from waypost._server.api.consul.filters import Datum
@@ -26,7 +26,7 @@ async def encode_split(
 ) -> list[bytes]:
     """Encode entries as a JSON array with the weights of a split, skipping those that are None."""
     # Store the entries as JSON, because freeing many dicts at once blocks the event loop.
-    encoded, usable, preference = list[bytes](), list[tuple[str, float, bool]](), Preference(rule)
+    encoded, usable, preference = list[bytes](), list[tuple[Claim, float]](), Preference(rule)
     async for entry in cooperatively(entries):
         if entry is None:
             continue
@@ -35,10 +35,10 @@ async def encode_split(
             record = entry.record
             own = _fields(entry)[0]["Warning" if record.health == "warning" else "Passing"]
             preference.add(record)
-            usable.append((record.instance.version, own * is_resolvable(record), record.suspect))
+            usable.append((claim_of(record), own * is_resolvable(record)))
     candidates = [
-        (version, 0 if is_suspect and not preference.uses_suspects_of(version) else own)
-        async for version, own, is_suspect in cooperatively(usable)
+        (claim[0], own if preference.uses(claim) else 0)
+        async for claim, own in cooperatively(usable)
     ]
     weights = await in_slices(weights_of(rule, candidates))
     if weights is None:

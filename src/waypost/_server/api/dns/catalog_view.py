@@ -4,7 +4,7 @@ Reverse lookups of services are disabled above ``INDEXED_MAX`` instances. In a l
 also find nothing for a moment after the first one, which starts building their index.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from waypost._protocol.host_port import split_host_port
@@ -89,6 +89,14 @@ class CatalogView:
         if name == OWN_SERVICE or not self._across.catalog.shows(name):
             return False
         return bool(self._across.missing_sites(name))
+
+    def awaits_providers(self, names: Collection[str]) -> bool:
+        """Return True if the registry was just restored, and no name has a confirmed instance."""
+        across = self._across
+        if not across.restore.is_recent or OWN_SERVICE in names:
+            return False
+        shown = list(filter(across.catalog.shows, names))
+        return bool(shown) and all(map(across.awaits_providers, shown))
 
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.preference import tiers_of
+from waypost._protocol.preference import resolvable, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
@@ -60,10 +60,10 @@ from waypost._server.api.dns.names import (
     read_host,
 )
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.catalog.rows import Row, by_version, unpack
+from waypost._server.catalog.rows import Row, by_version, confirmed, unpack
 from waypost._server.registry.reads.split_weights import fractions_of, weights_of
 from waypost._server.runtime.chunking import at_once
-from waypost.model import Record, dotted_name, is_pickable, resolvable
+from waypost.model import Record, dotted_name, is_pickable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -136,6 +136,10 @@ class ZoneData(Protocol):
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the name cannot be resolved until a remote site has been copied."""
+        ...
+
+    def awaits_providers(self, names: tuple[str, ...]) -> bool:
+        """Return True if the registry was just restored, and no name has a confirmed instance."""
         ...
 
     def hides(self, name: str) -> bool:
@@ -275,6 +279,8 @@ class Zone:
 
     def _service(self, question: Question, candidates: tuple[Candidate, ...]) -> ZoneAnswer:
         names = tuple(candidate.service for candidate in candidates)
+        if self._known.awaits_providers(names):
+            return ZoneAnswer(SERVFAIL, is_ours=False)
         for candidate in candidates:
             registered = self._known.service(candidate.service)
             if registered is not None:
@@ -288,7 +294,9 @@ class Zone:
         if rule is None:
             records = _usable(self._rotated(registered, limit), candidate.tag, limit)
         else:
-            records = self._best_records(rule, candidate, limit)
+            rows, tag = self._known.rows(candidate.service), candidate.tag
+            records = self._best_records(rule, confirmed(rows), tag, limit)
+            records = records or self._best_records(rule, rows, tag, limit)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = self._service_answer(question, records, rule, ttl_s)
@@ -296,15 +304,17 @@ class Zone:
             answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
 
-    def _best_records(self, rule: RoutingRule, candidate: Candidate, limit: int) -> list[Record]:
+    def _best_records(
+        self, rule: RoutingRule, among: Iterable[Row], tag: str, limit: int
+    ) -> list[Record]:
         """Return records of the best tier of versions that has a usable instance."""
-        groups = by_version(self._known.rows(candidate.service))
+        groups = by_version(among)
         for tier in tiers_of(rule, groups):
             if rule.shares_among(tier):
-                records = self._split_records(rule, groups, candidate.tag)
+                records = self._split_records(rule, groups, tag)
             else:
                 rows = [row for version in tier for row in groups[version]]
-                records = self._sample(rows, candidate.tag, limit)
+                records = self._sample(rows, tag, limit)
             if records:
                 return records
         return []
@@ -526,7 +536,7 @@ def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:
                 break
         elif record.suspect and not pickable:
             suspect.append(record)
-    return pickable or resolvable(suspect)[:limit]
+    return pickable or resolvable(suspect, None)[:limit]
 
 
 def _room(share: float) -> int:

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from waypost._protocol import wire
-from waypost._protocol.preference import Preference, tiers_of
+from waypost._protocol.preference import Claim, Preference, claim_of, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
@@ -339,19 +339,19 @@ class HostList:
         self, by_row: dict[Row, _EncodedHost | None], rule: RoutingRule | None
     ) -> Steps[list[_EncodedHost]]:
         """Return the hosts, with a suspect instance as healthy if no instance precedes it."""
-        preference, suspects = Preference(rule), list[tuple[str, Row]]()
+        preference, suspects = Preference(rule), list[tuple[Claim, Row]]()
         for batch in batches(by_row):
             for row in batch:
                 if (host := by_row[row]) is None or not host.healthy:
                     if (record := unpack(row)).suspect and self._includes(record.instance):
                         preference.add(record)
-                        suspects.append((record.instance.version, row))
+                        suspects.append((claim_of(record), row))
                 elif host.weight:
-                    preference.add_version(host.version, is_suspect=False)
+                    preference.add_claim((host.version, False, False))
             yield
         hosts = by_row.copy() if suspects else by_row
-        for version, row in suspects:
-            if preference.uses_suspects_of(version):
+        for claim, row in suspects:
+            if preference.uses(claim):
                 hosts[row] = self._encode(msgspec.structs.replace(unpack(row), suspect=False))
             yield
         return list(filter(None, hosts.values()))

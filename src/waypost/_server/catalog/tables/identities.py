@@ -12,6 +12,7 @@ from waypost._protocol.commands import (
     Expire,
     ExpireCredentials,
     LogIn,
+    MarkRestored,
     PutIdentity,
     PutTrustRule,
     RaiseVersion,
@@ -43,6 +44,7 @@ _INTERNAL_COMMANDS: Final = frozenset(
         LogIn,
         ExpireCredentials,
         RaiseVersion,
+        MarkRestored,
         SetRouting,
     )
 )

@@ -7,7 +7,10 @@ limit.
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
 
+from msgspec.structs import replace
+
 from waypost._protocol.commands import Refused
+from waypost._protocol.unconfirmed import is_unconfirmed, with_mark
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.eviction import Bucket, take_budget
 from waypost._server.catalog.history import Author, EntryChanges
@@ -122,7 +125,8 @@ class ServiceTable:
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
         """Store an instance's record, replacing ``before`` if it is not None.
 
-        If this is the service's first instance, also add the service to the table.
+        If this is the service's first instance, also add the service to the table. An unconfirmed
+        instance stays unconfirmed for as long as it is suspect.
         """
         if service.revision != record.revision:
             self._begin_change(service, record.revision)
@@ -134,6 +138,8 @@ class ServiceTable:
                 self.by_name[service.name] = service
             self.instance_count += 1
         elif before.suspect or record.suspect:
+            if record.suspect and is_unconfirmed(before):
+                record = replace(record, why=with_mark(record.why))
             # The instances of a silent agent are also suspect without a session, but never had one.
             was_orphan = instance_id in service.orphans
             had_session = was_orphan or bool(before.session)

@@ -21,6 +21,12 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
+LEASE_PREFIX = "lease:"
+"""The id prefix of sessions that are kept alive by renewals instead of a connection.
+
+Such a session becomes suspect if it is not renewed within its grace period, provided that the grace
+period is shorter than the lease.
+"""
 SHARDS = 256
 """The number of shards in the session table.
 

@@ -31,6 +31,7 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
+from waypost._server.catalog.checks import confirmed_by
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, Principal, require
 from waypost._server.registry.operations.services import NodeRegistry
@@ -121,6 +122,7 @@ class CheckOperations:
             state is not None
             and state.check.kind == "ttl"
             and (state.status, state.output) == (status, output)
+            and not confirmed_by(self._node.catalog, state)
             and await self._runner.renew_ttl(state)
         ):
             return self._node.revision

@@ -41,6 +41,7 @@ from waypost._protocol.health_checks import (
     NodeName,
     alias_target,
 )
+from waypost._server.catalog.checks import confirmed_by
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias import result_of_alias
 from waypost._server.features.checks.assignment import (
@@ -430,6 +431,8 @@ class CheckRunner:
             return
         check = state.check
         is_first = not state.output or entry.appears_by_s > 0
+        if result.status != "critical" and confirmed_by(self._node.catalog, state):
+            is_first = True
         left_s = entry.appears_by_s - self._loop.time()
         if left_s > 0 and result.status == "critical" and not is_sure:
             # The status stays critical, but store the probe's output so that users can see why the

@@ -43,6 +43,7 @@ from waypost._protocol.wire import (
 from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost._server.catalog.permissions import may_request
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
@@ -61,7 +62,6 @@ from waypost._server.registry.operations.incarnations import (
     with_new_incarnation,
 )
 from waypost._server.registry.rollback import RollbackDetector
-from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
 from waypost._server.registry.views.filtered import view_for

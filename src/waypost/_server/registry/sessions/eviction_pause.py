@@ -46,6 +46,7 @@ from waypost._protocol.health_checks import (
 )
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import tenant_of
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._server.catalog.eviction import EVICTIONS_PERCENT
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.ownership import NODE
@@ -357,7 +358,7 @@ class EvictionPause:
     # Bookkeeping
 
     def _instances_of(self, subject: Subject) -> list[InstanceKey]:
-        """Return the instances that depend on a subject, except those that were drained."""
+        """Return the instances that depend on a subject, except drained and unconfirmed ones."""
         catalog = self._catalog()
         if isinstance(subject, str):
             session = catalog.sessions.find(subject)
@@ -367,7 +368,7 @@ class EvictionPause:
         else:
             record = (catalog.service(subject[0]) or {}).get(subject[1])
             records = [] if record is None else [record]
-        return [key_of(record) for record in records if record.health != "draining"]
+        return [key_of(r) for r in records if r.health != "draining" and not is_unconfirmed(r)]
 
     def _learn(self, report: ReportSilence) -> None:
         now_ns, known = self._clock(), self._silences.get(report.subject)

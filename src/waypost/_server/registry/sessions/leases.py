@@ -20,16 +20,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
-from waypost._server.catalog.tables.sessions import Session
+from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
 from waypost._server.registry.sessions.eviction_pause import RECOVERY_NS, EvictionPause
 from waypost.model import Attachment, Record, SessionId
 
-LEASE_PREFIX: Final = "lease:"
-"""The id prefix of sessions that are kept alive by renewals instead of a connection.
-
-Such a session becomes suspect if it is not renewed within its grace period, provided that the grace
-period is shorter than the lease.
-"""
 PINGS_PER_LEASE: Final = 3
 """The number of ping intervals per lease.
 

@@ -8,16 +8,26 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from waypost._protocol.preference import (
+    ROLLED_BACK,
+    SHARED,
+    UNLISTED,
+    Preference,
+    tier_of,
+    tiers_of,
+)
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._server.registry.reads.split_weights import HEAVIEST
-from waypost.model import InstanceId, Record, is_resolvable, resolvable
+from waypost.model import InstanceId, Record, is_resolvable
 
 Rank = tuple[int, int]
 """The standing of an instance's version, and the instance's health. Lower is better."""
 Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
-_SHARED, _UNLISTED, _LAST_KNOWN, _ROLLED_BACK, _UNUSABLE, _ABSENT = range(6)
+_SHARED, _UNLISTED, _LAST_KNOWN, _ROLLED_BACK, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(7)
+_STANDINGS: Final = {SHARED: _SHARED, UNLISTED: _UNLISTED, ROLLED_BACK: _ROLLED_BACK}
 BEST: Final[Rank] = (_SHARED, 0)
 
 
@@ -27,7 +37,9 @@ def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: 
     for record in records:
         rank: Rank = (_UNUSABLE, 0)
         if is_resolvable(record):
-            standing = _standing(rule, record.instance.version)
+            standing = _STANDINGS[tier_of(rule, record.instance.version)] if rule else _SHARED
+            if is_unconfirmed(record):
+                standing = _UNCONFIRMED
             if is_current:
                 rank = standing, record.suspect
             else:
@@ -41,48 +53,32 @@ def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
     """Return True if two rules send the same calls to each version."""
     if a is None or b is None:
         return a is b
-    return (a.shares, a.allows_pinning) == (b.shares, b.allows_pinning) and all(
-        _standing(a, version) == _standing(b, version) for version in a.shares
-    )
+    return (a.shares, a.allows_pinning) == (b.shares, b.allows_pinning)
 
 
 def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:
     """Return the weights with which the usable instances of each site follow that site's rule."""
     exact: dict[tuple[str, InstanceId], float] = {}
     for records, rule in sites:
-        usable = list(filter(is_resolvable, records))
-        factors = _factors(usable, rule)
-        for record in usable:
-            factor = factors.get(record.instance.version, 0.0)
+        preference = Preference(rule, records)
+        factors = _factors(list(filter(preference.is_resolvable, records)), rule)
+        for record in filter(is_resolvable, records):
+            factor = factors.get(record.instance.version, 0.0) * preference.is_resolvable(record)
             exact[record.site, record.instance.id] = factor * _weight(record)
     scale = HEAVIEST / (max(exact.values(), default=0.0) or 1.0)
     return {key: max(1, round(weight * scale)) if weight else 0 for key, weight in exact.items()}
 
 
-def _factors(usable: Sequence[Record], rule: RoutingRule | None) -> dict[str, float]:
-    """Return the factors for each version's weights, which preserve the sum of those in use."""
-    by_version = defaultdict[str, list[Record]](list)
-    for record in usable:
-        by_version[record.instance.version].append(record)
-    best = min((_standing(rule, version) for version in by_version), default=_SHARED)
-    totals = {
-        version: sum(map(_weight, resolvable(records)))
-        for version, records in by_version.items()
-        if _standing(rule, version) == best
-    }
-    if rule is None or best != _SHARED:
-        return dict.fromkeys(totals, 1.0)
-    total = sum(totals.values())
-    return {each: share * total / totals[each] for each, share in rule.shares_among(totals).items()}
+def _factors(used: Sequence[Record], rule: RoutingRule | None) -> dict[str, float]:
+    """Return the factor for the weights of each version in use. The factors preserve their sum."""
+    totals = defaultdict[str, float](float)
+    for record in used:
+        totals[record.instance.version] += _weight(record)
+    if rule is None or not (shares := rule.shares_among(totals)):
+        return dict.fromkeys(tiers_of(rule, totals)[0] if totals else (), 1.0)
+    total = sum(totals[version] for version in shares)
+    return {version: share * total / totals[version] for version, share in shares.items()}
 
 
 def _weight(record: Record) -> float:
     return record.instance.weight or 1.0
-
-
-def _standing(rule: RoutingRule | None, version: str) -> int:
-    if rule is None or rule.shares.get(version):
-        return _SHARED
-    rollout = rule.rollout
-    has_failed = rollout and rollout.state in ("rolled_back", "aborted")
-    return _ROLLED_BACK if rollout and has_failed and rollout.version == version else _UNLISTED

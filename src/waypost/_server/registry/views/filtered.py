@@ -15,6 +15,7 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
+from waypost._server.registry.restores import Restore
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
@@ -160,6 +161,10 @@ class FilteredView(ReadView):
     @property
     def site_names(self) -> tuple[str, ...]:
         return self._whole.site_names
+
+    @property
+    def restore(self) -> Restore:
+        return self._whole.restore
 
     def servers(self) -> list[tuple[str, str]]:
         return self._whole.servers()

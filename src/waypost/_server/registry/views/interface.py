@@ -20,6 +20,7 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watches import Reader, Watcher, WatchOptions
+from waypost._server.registry.restores import Restore
 from waypost._server.registry.writes.admission import Kind
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, UnknownInstance, UnknownService
@@ -137,6 +138,11 @@ class ReadView(ABC):
     @abstractmethod
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
         """Raise ``TooStale`` if the view is too old or has not reached ``min_revision``."""
+
+    @property
+    @abstractmethod
+    def restore(self) -> Restore:
+        """The state of the registry's last restore, which reveals nothing about a service."""
 
     # Lookups
 
@@ -279,6 +285,14 @@ class ReadView(ABC):
         revision, age_ms = self.revision, self.age_ms_of(request.service, request.max_stale_ms)
         rows = await self.select_rows(request.service, request.query)
         return Resolution(revision, age_ms, self.source, known, rows)
+
+    def awaits_providers(self, name: ServiceName) -> bool:
+        """Return True if a client's cache is a better source for a service than this view.
+
+        That is the case just after a restore, until the service has a confirmed instance.
+        """
+        restore = self.restore
+        return restore.is_recent and restore.lacks_confirmed(self.catalog.rows(name))
 
     def require_sites(self, *names: ServiceName, ages_ms: Mapping[str, int] | None = None) -> None:
         """Raise ``MissingSites`` if none of the names can be resolved without a missing site."""

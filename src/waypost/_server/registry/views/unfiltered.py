@@ -12,6 +12,7 @@ from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Reader, Watcher, Watches, WatchOptions
+from waypost._server.registry.restores import Restore
 from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sites.all_sites import MergedSites, Sites
 from waypost._server.registry.sites.site import Site
@@ -61,6 +62,10 @@ class LocalView(ReadView):
         if len(status.members) != len(status.addresses):
             return []
         return sorted(zip(status.members, status.addresses, strict=True))
+
+    @property
+    def restore(self) -> Restore:
+        return self._node.restore
 
     def admit(self, kind: Kind) -> None:
         self._node.admit(kind)

@@ -34,6 +34,7 @@ _ESSENTIAL: Final = (
     commands.ExpireCredentials,
     commands.LogIn,
     commands.LogOut,
+    commands.MarkRestored,
     commands.ReapCheck,
     commands.ReportCheck,
     commands.ReportRefusal,

@@ -1,0 +1,52 @@
+"""Distrust the catalog's instances and rollouts after the log has lost writes.
+
+A usable instance becomes unconfirmed (see ``_protocol.unconfirmed``) if anything can confirm it:
+
+- A registration confirms any instance.
+- A renewal confirms an instance with a lease. Attaching a connection's session does not, because
+  its process may have deregistered the instance since the backup.
+- A check result confirms an instance without a session (see ``checks.confirmed_by``).
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import MarkRestored, Outcome, SetRouting
+from waypost._protocol.unconfirmed import with_mark
+from waypost._server.catalog.checks import SIGNS_OF_LIFE
+from waypost._server.catalog.leases import own_reason
+from waypost._server.catalog.routing import set_routing
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.services import key_of
+from waypost.model import Record, is_resolvable
+
+WHY_PAUSED: Final = (
+    "The registry was restored, so this rollout may already have ended. Resume it or abort it."
+)
+
+
+def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
+    """Mark the instances and pause the rollouts, and return the number of marked instances."""
+    if catalog.restored_as == command.cluster:
+        return 0
+    catalog.restored_as, catalog.restored_ms = command.cluster, catalog.now_ms
+    count = 0
+    for name in catalog.service_names():
+        service = catalog.services.by_name[name]
+        for record in service.values():
+            if is_resolvable(record) and (record.suspect or _can_be_confirmed(catalog, record)):
+                why = with_mark(own_reason(record))
+                marked = replace(record, suspect=True, why=why, revision=catalog.revision)
+                catalog.services.put(service, record, marked)
+                count += 1
+    for name, rule in sorted(catalog.routing_rules.items()):
+        if rule.rollout is not None and rule.rollout.state == "running":
+            rollout = replace(rule.rollout, state="paused", why=WHY_PAUSED, since_ms=catalog.now_ms)
+            set_routing(catalog, SetRouting(name, replace(rule, rollout=rollout), rule.revision))
+    return count
+
+
+def _can_be_confirmed(catalog: Catalog, record: Record) -> bool:
+    states = *catalog.checks.own(key_of(record)), *catalog.checks.of_node(record.instance.node)
+    return bool(record.session) or any(state.check.kind in SIGNS_OF_LIFE for state in states)

@@ -1,0 +1,267 @@
+"""After a restore, instances are unconfirmed until their providers return."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import dns.rcode
+import pytest
+
+from tests.support.nodes import LocalServer, running_server
+from tests.support.sites import SiteNetwork, dig, ids
+from tests.support.tcp import tcp_server
+from tests.support.waiting import wait_until
+from tests.unit.server.registry.sites.test_apis import hosts
+from tests.unit.server.registry.sites.test_splits import picks, roll_out, split, watched
+from waypost._client import live_views
+from waypost._protocol.commands import Attach, Expire, Register
+from waypost._protocol.health_checks import Check
+from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.cluster import site_link
+from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.cluster.restore import restore
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.registry import restores
+from waypost.errors import Unavailable
+from waypost.model import Instance, Record
+
+CONSUL, DNS = "/v1/health/service/orders?passing", "orders.service.waypost"
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[LocalServer]:
+    async with running_server(dns_port=0) as server:
+        yield server
+
+
+@pytest.fixture
+async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
+    async with SiteNetwork(tmp_path) as network:
+        yield network
+
+
+async def lease(server: LocalServer, number: int, version: str = "", ttl_ms: int = 60_000) -> None:
+    instance = Instance("orders", str(number), f"127.0.0.{number}", 80, version=version)
+    await server.registry.register(instance, ttl_ms=ttl_ms)
+
+
+async def mark(server: LocalServer) -> None:
+    """Do what a node does when it starts after a restore."""
+    server.node.restore.begin("restored")
+    await server.node.restore.recorded()
+
+
+async def restored(network: SiteNetwork, backup: bytes) -> LocalServer:
+    (network.folder / "backup").write_bytes(backup)
+    restore(network.folder / "backup", network.folder / "data", name="local")
+    config = NodeConfig(data_dir=str(network.folder / "data"))
+    return await network.enter_async_context(running_server(config))
+
+
+async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    pass
+
+
+def records(server: LocalServer) -> list[Record]:
+    return list(server.node.catalog.records("orders"))
+
+
+def unconfirmed(server: LocalServer) -> list[str]:
+    return ids(filter(is_unconfirmed, records(server)))
+
+
+async def test_each_kind_of_provider_confirms_its_instance(server: LocalServer) -> None:
+    registry, checks = server.registry, server.features.checks
+    await lease(server, 1)
+    connected = Register(Instance("orders", "2", "127.0.0.2", 80), "s", "warning", "slow")
+    await registry.write([Attach("s", server.node.name, 60_000, 0), connected])
+    await server.register("orders", "3", host="127.0.0.3")
+    await checks.put("orders", "3", Check("c", ttl_ms=60_000), status="passing")
+    await server.register("orders", "permanent", host="127.0.0.4")
+
+    await mark(server)
+    assert unconfirmed(server) == ["1", "2", "3"]
+    assert digest(load(dump(server.node.catalog))) == digest(server.node.catalog)
+
+    await registry.renew("orders", "1")
+    await checks.report("orders", "3", "c", "passing")
+    await registry.write([Attach("s", server.node.name, 60_000, 0)])
+    await registry.set_health("orders", "2", "warning", "very slow")
+    assert unconfirmed(server) == ["2"]
+    await registry.write([connected])
+    assert [(each.suspect, each.why) for each in records(server)] == [
+        (False, why) for why in ("", "slow", "", "")
+    ]
+
+
+async def test_probe_with_an_unchanged_result_confirms_an_instance(server: LocalServer) -> None:
+    async with tcp_server(ignore) as port:
+        check = {"TCP": f"127.0.0.1:{port}", "Interval": "1s"}
+        body = {"Name": "orders", "Address": "127.0.0.1", "Port": port, "Check": check}
+        await server.request("/v1/agent/service/register", method="PUT", json=body)
+        await wait_until(lambda: records(server)[0].health == "passing", "the check passes")
+
+        await mark(server)
+
+        assert unconfirmed(server)
+        await wait_until(lambda: not records(server)[0].suspect, "the probe confirms the instance")
+
+
+async def test_eureka_and_nacos_heartbeats_confirm_instances(server: LocalServer) -> None:
+    instance: dict[str, object] = {
+        "instanceId": "e",
+        "app": "ORDERS",
+        "hostName": "127.0.0.1",
+        "ipAddr": "127.0.0.1",
+    }
+    instance["dataCenterInfo"] = {"name": "MyOwn"}
+    body = {"instance": instance | {"status": "UP", "port": {"$": 80, "@enabled": "true"}}}
+    await server.request("/eureka/apps/ORDERS", 204, method="POST", json=body)
+    nacos = "?serviceName=orders&ip=127.0.0.2&port=80"
+    await server.request(f"/nacos/v1/ns/instance{nacos}", method="POST")
+    await mark(server)
+    assert len(unconfirmed(server)) == 2
+
+    await server.request("/eureka/apps/ORDERS/e", method="PUT")
+    await server.request(f"/nacos/v1/ns/instance/beat{nacos}", method="PUT")
+
+    assert [each.suspect for each in records(server)] == [False, False]
+
+
+async def test_eviction_pause_does_not_keep_unconfirmed_instances(server: LocalServer) -> None:
+    await asyncio.gather(*(lease(server, number, ttl_ms=1_000) for number in range(1, 5)))
+
+    await mark(server)
+
+    await wait_until(lambda: not records(server), "the leases expire")
+
+
+async def test_node_accepts_no_write_before_the_mark(server: LocalServer) -> None:
+    server.node.restore.begin("restored")
+
+    assert not server.node.is_ready()[0]
+    with pytest.raises(Unavailable, match="restored"):
+        await lease(server, 1)
+
+
+async def test_lookups_fail_briefly_without_a_confirmed_instance(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lease(server, 1)
+    await server.request(CONSUL)
+    monkeypatch.setattr(restores, "RETURN_MS", 3_600_000)
+    await mark(server)
+
+    for service in ("orders", "newer-than-the-backup"):
+        await server.request(f"/v1/health/service/{service}?passing", 500)
+        assert (await dig(server, f"{service}.service.waypost")).rcode() == dns.rcode.SERVFAIL
+
+    monkeypatch.setattr(restores, "RETURN_MS", 0)
+    assert [await hosts(server, name) for name in (CONSUL, DNS)] == ["1", "1"]
+
+
+@pytest.mark.parametrize("shares", [{"old": 100}, {"old": 100, "new": 0}, {"old": 90, "new": 10}])
+async def test_confirmed_instance_of_any_version_precedes_unconfirmed_ones(
+    server: LocalServer,
+    network: SiteNetwork,
+    shares: dict[str, float],
+) -> None:
+    await lease(server, 1, "old")
+    await split(server, **shares)
+    await mark(server)
+
+    await lease(server, 2, "new")
+
+    for name in (CONSUL, DNS, "/api/v1/services/orders", "/eureka/apps/ORDERS"):
+        assert await usable_hosts(server, name) == "2", name
+    nacos = await server.request("/nacos/v1/ns/instance/list?serviceName=orders&healthyOnly=true")
+    assert [each["ip"] for each in nacos.json()["hosts"]] == ["127.0.0.2"]
+    assert set(picks(await watched(await network.client(server), "orders"))) == {"2"}
+
+
+async def test_expired_unconfirmed_instance_stays_behind_other_versions(
+    server: LocalServer, network: SiteNetwork
+) -> None:
+    async with tcp_server(ignore) as port:
+        old = Instance("orders", "1", "127.0.0.1", port, version="old")
+        await server.registry.register(old, ttl_ms=60_000)
+        await split(server, old=100)
+        await mark(server)
+        await lease(server, 2, "new")
+        service = await watched(await network.client(server), "orders")
+        (session,) = (each for each in server.node.catalog.sessions if each.id.endswith("1"))
+
+        await server.registry.write([Expire(session.id, session.attachment)])
+
+        async def is_removed() -> bool:
+            assert set(picks(service, 5)) == {"2"}
+            return ids(service.records) == ["2"]
+
+        await wait_until(is_removed, "the consumer has seen the expiry")
+        assert await is_removed()
+
+
+async def usable_hosts(server: LocalServer, name: str) -> str:
+    if not name.startswith("/eureka"):
+        return await hosts(server, name)
+    response = await server.request(name, headers={"accept": "application/json"})
+    listed = response.json()["application"]["instance"]
+    return "".join(each["ipAddr"][-1] for each in listed if each["status"] == "UP")
+
+
+async def test_consumers_and_sites_keep_the_instances_that_they_knew(
+    server: LocalServer,
+    network: SiteNetwork,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(live_views, "HOLD_S", 0.001)
+    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    await lease(server, 1)
+    await lease(server, 2)
+    backup = (await server.request("/api/v1/snapshot")).content
+    await server.registry.deregister("orders", "1")
+    await lease(server, 3)
+    relay = await network.relay(server)
+    near = await network.site("near", far=relay.address)
+    watcher, resolver = await network.client(relay.address), await network.client(relay.address)
+    service = await watched(watcher, "orders")
+    await resolver.resolve("orders")
+
+    after = await restored(network, backup)
+    relay.switch(after.native_address)
+
+    copy = near.registry.unfiltered.at_site("far").catalog
+    await wait_until(lambda: len(service.records) == len(copy.rows("orders")) == 3, "the snapshots")
+    await after.register("other", "one")
+    await wait_until(lambda: copy.service("other"), "the link has applied a later change")
+    await wait_until(lambda: resolver._channel.cluster == after.node.cluster, "the reconnect")
+    assert unconfirmed(after) == ["1", "2"]
+    assert set(picks(service)) == {"2", "3"}
+    assert ids((await resolver.resolve("orders")).records) == ["2", "3"]
+    assert await hosts(near, DNS) == "23"
+
+    await after.registry.renew("orders", "2")
+    await after.registry.deregister("orders", "1")
+    await wait_until(
+        lambda: ids(service.records) == ids(copy.records("orders")) == ["2"], "the holds end"
+    )
+
+
+async def test_recovery_pauses_rollouts_and_marks_instances_once(tmp_path: Path) -> None:
+    config = NodeConfig(data_dir=str(tmp_path / "data"))
+    async with running_server(config) as server:
+        await lease(server, 1)
+        await roll_out(server, "running", old=95, new=5)
+    force(plan([tmp_path / "data"]))
+
+    async with running_server(config) as server:
+        rule = server.node.catalog.routing("orders")
+        assert rule is not None
+        assert rule.rollout is not None
+        assert (rule.rollout.state, rule.shares["new"]) == ("paused", 5)
+        assert "restored" in rule.rollout.why
+        assert unconfirmed(server) == ["1"]
+        await server.registry.renew("orders", "1")
+    async with running_server(config) as server:
+        assert not unconfirmed(server)
