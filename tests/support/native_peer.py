@@ -92,7 +92,7 @@ class Peer:
 
     async def register(self, service: str, instance_id: str, session: str = "", **more: Any) -> int:
         """Register, and return the incarnation."""
-        instance = Instance(service, instance_id, "10.0.0.1", 8080, **more)
+        instance = Instance(service, instance_id, "127.1.0.1", 1, **more)
         return number((await self.write(Register(instance, session))).outcomes[0])
 
     async def attach(self, session: str, *, ttl_ms: int = 9_000, grace_ms: int = 2_000) -> int:

@@ -36,6 +36,7 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.script_probe import Scripts
+from waypost._server.features.checks.silent_ports import SilentPorts
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
@@ -124,6 +125,8 @@ def build_features(
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
     checks = CheckOperations(registry, check_runner, dialer.allowed)
+    reachability = Reachability(dialer)
+    SilentPorts(node, reachability)
     issuers = TrustedIssuers(node)
 
     routing, load_rounds = RoutingOperations(registry), LoadRounds(peers)
@@ -142,7 +145,7 @@ def build_features(
         checks=checks,
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
-        reachability=Reachability(dialer),
+        reachability=reachability,
         identities=IdentityOperations(registry, peers, issuers),
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),

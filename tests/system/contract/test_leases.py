@@ -9,6 +9,8 @@ from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import WatchRecorder, client_watch
 from waypost._protocol import wire
+from waypost._protocol.commands import Command, PutCheck, Register
+from waypost._protocol.health_checks import ALIVE, Check
 from waypost.model import Instance
 
 TTL_MS = 1_000
@@ -236,6 +238,34 @@ async def test_mass_silence_across_nodes_pauses_eviction(cluster: Cluster, servi
             assert (await http.post(f"{path}/renew")).status_code == 200
             await http.delete(path)
     await wait_until(lambda: is_paused_for(0))
+
+
+@on(REPLICATED)
+async def test_pause_for_silent_agents_survives_the_loss_and_restart_of_a_node(
+    faulty: Cluster, service: str
+) -> None:
+    session = Check(ALIVE, ttl_ms=2_000)
+    commands: list[Command] = [PutCheck("", "", "consumer", session, "passing")]
+    for machine in ("m1", "m2"):
+        commands.append(PutCheck("", "", machine, session, "passing"))
+        commands.append(Register(Instance(service, machine, "127.0.0.1", 1, node=machine), ""))
+
+    def is_paused() -> bool:
+        return {faulty.status(name).eviction_paused for name in faulty.up} == {2}
+
+    async with faulty.client() as consumer, client_watch(consumer, service) as recorder:
+        lost = faulty.leader_or_any()
+        await faulty.up[lost].registry.write(commands)
+        await wait_until(is_paused)
+
+        await faulty.kill(lost)
+        await asyncio.sleep(5)  # The node's checks move after 2 s, and get a new TTL.
+        await faulty.start(lost)
+        await wait_until(is_paused)
+
+        changes = [c.record for c in recorder.changes if c.record.instance.id in ("m1", "m2")]
+        assert {record.health for record in changes} == {"passing"}
+        assert [record.suspect for record in changes] == [False, False, True, True]
 
 
 @on(REPLICATED)

@@ -321,9 +321,14 @@ class Node:
 
     # Liveness
 
-    def disconnected(self, connection: SessionConnection, session: str) -> None:
-        """Start the grace period of a session whose connection has broken."""
-        self.liveness.disconnected(connection, session, self.clock())
+    def disconnected(
+        self,
+        connection: SessionConnection,
+        session: str,
+        on_death: Callable[[], None] | None = None,
+    ) -> None:
+        """Start the grace period of a session (see ``OwnedSessions.disconnected``)."""
+        self.liveness.disconnected(connection, session, self.clock(), on_death)
 
     def own_session(
         self,
@@ -332,9 +337,10 @@ class Node:
         ttl_ms: int,
         grace_ms: int,
         connection: SessionConnection | None,
+        origin: str = "",
     ) -> OwnedSession:
         """Start tracking the lease of a session that was attached to this node."""
-        return self.sessions.attached(
+        held = self.sessions.attached(
             session,
             attachment,
             ttl_ms=ttl_ms,
@@ -342,6 +348,8 @@ class Node:
             connection=connection,
             now_ns=self.clock(),
         )
+        held.origin = origin
+        return held
 
     def owned(self, session: str) -> OwnedSession | None:
         """Return a session that this node owns, or None if the session has moved or is expiring."""

@@ -1,5 +1,7 @@
 """Eviction pauses while many providers are silent together, and only then."""
 
+from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +22,7 @@ from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
+from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, PortState
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost.model import Instance, resolvable
@@ -59,6 +62,7 @@ class Cluster:
         self.lost: set[str] = set()
         self._proposed: list[tuple[list[Command], Any]] = []
         self._providers = 0
+        self._tests: list[Callable[[], None]] = []
         self.writes = {name: self._write_queue(name) for name in "abc"}
         self.nodes = {name: self._liveness(name) for name in self.writes}
 
@@ -112,6 +116,8 @@ class Cluster:
 
     def run(self, seconds: float) -> None:
         for _ in range(int(seconds * 2)):
+            while self._tests:
+                self._tests.pop()()
             self.now_ns += S // 2
             for name, node in self.nodes.items():
                 if name not in self.lost:
@@ -120,6 +126,17 @@ class Cluster:
             for commands, listener in proposed:
                 self.write(*commands)
                 listener.completed(0, 0, [])
+
+    def test_ports(self, state: PortState) -> dict[str, PortState]:
+        """Let the nodes test ports, and return the states that replace ``state`` for a session."""
+        states: dict[str, PortState] = {}
+
+        def test(sessions: OwnedSessions, held: OwnedSession) -> None:
+            self._tests.append(lambda: sessions.port_tested(held, states.get(held.id, state)))
+
+        for node in self.nodes.values():
+            node.sessions.test_port = partial(test, node.sessions)
+        return states
 
     def restart(self, name: str) -> None:
         self.nodes[name] = self._liveness(name)
@@ -329,3 +346,81 @@ def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:
     cluster.run(10)
 
     assert [record.suspect for record in cluster.catalog.records("orders")] == [False] * 3
+
+
+@pytest.mark.parametrize(("port", "kept"), [("open", 3), ("unknown", 3), ("closed", 0)])
+def test_providers_that_lose_their_connections_together_are_kept_unless_their_ports_are_closed(
+    port: PortState, kept: int
+) -> None:
+    cluster = Cluster()
+    cluster.test_ports(port)
+    for provider in cluster.provide("orders", 3):
+        provider.close()
+
+    cluster.run(2)
+    assert cluster.usable("orders") == kept
+
+    cluster.run(60)
+    assert (cluster.usable("orders"), cluster.paused) == (kept, {kept})
+
+
+def test_connections_that_a_firewall_resets_one_by_one_are_kept() -> None:
+    cluster = Cluster()
+    cluster.test_ports("open")
+    for provider in cluster.provide("orders", 3):
+        provider.close()
+        cluster.run(3)
+
+    cluster.run(30)
+
+    assert cluster.usable("orders") == 3
+
+
+@pytest.mark.parametrize(("port", "seconds"), [("closed", 2), ("unknown", 2), ("open", 9)])
+def test_single_lost_connection_is_evicted_on_time(port: PortState, seconds: int) -> None:
+    cluster = Cluster()
+    cluster.test_ports(port)
+    cluster.provide("orders", 1)[0].close()
+
+    cluster.run(seconds - 0.5)
+    assert cluster.registered("orders") == 1
+
+    cluster.run(0.5)
+    assert cluster.registered("orders") == 0
+
+
+def test_port_that_closes_just_after_its_connection_ends_the_grace_period_on_time() -> None:
+    cluster = Cluster()
+    ports = cluster.test_ports("open")
+    cluster.provide("orders", 1)[0].close()
+    cluster.run(0.5)
+
+    ports["p1"] = "closed"
+    cluster.run(1.5)
+
+    assert cluster.registered("orders") == 0
+
+
+@pytest.mark.parametrize("is_disconnected", [False, True])
+def test_provider_that_dies_during_a_pause_is_evicted(is_disconnected: bool) -> None:
+    cluster = Cluster()
+    ports = cluster.test_ports("open")
+    for provider in silence(cluster.provide("orders", 3)):
+        if is_disconnected:
+            provider.close()
+    cluster.run(30)
+
+    ports["p1"] = "closed"
+    cluster.run(4)
+
+    assert set(cluster.catalog.service("orders") or ()) == {"p2", "p3"}
+
+
+def test_silent_providers_are_kept_if_a_firewall_has_rejected_every_test() -> None:
+    cluster = Cluster()
+    cluster.test_ports("closed")
+    silence(cluster.provide("orders", 3))
+
+    cluster.run(30)
+
+    assert cluster.usable("orders") == 3

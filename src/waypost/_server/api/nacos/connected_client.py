@@ -1,8 +1,9 @@
 """Handle the requests of one Nacos gRPC connection, and manage its registry sessions.
 
-If the client closes the connection, its instances are removed immediately. If the node closes the
-connection or crashes, the instances remain for one lease period. During that time the client
-connects to another node and registers them again.
+If the client ends its stream, its instances are removed immediately. If the connection breaks, they
+are suspect, and are removed as soon as their port is known to be closed (see ``sessions.leases``).
+If the node closes the connection or crashes, the instances remain for one lease period. During that
+time the client connects to another node and registers them again.
 
 Queries and most registrations are handled without an asyncio task, which would double their cost.
 """
@@ -35,7 +36,7 @@ from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, origin_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import write_for
@@ -52,7 +53,7 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.model import Attachment, Record, SessionId
+from waypost.model import GRACE_MS_DEFAULT, Attachment, Record, SessionId
 
 log = logging.getLogger("waypost.api.nacos")
 
@@ -204,7 +205,7 @@ class ConnectedClient(GrpcConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self.is_closed = True
+        is_broken, self.is_closed = not self.is_closed, True
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._clients.open.discard(self)
@@ -216,8 +217,14 @@ class ConnectedClient(GrpcConnection):
             self._standby.close()
         # Remove the client's instances, unless this node has lost quorum. Without quorum, the
         # client is probably failing over to another node, so its instances should stay registered.
-        if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
-            self._clients.run(self._end_sessions())
+        if self._keeps_instances or self._node.is_cut_off:
+            return
+        for principal, session in self._sessions.items():
+            end = partial(self._end_session, principal, session)
+            if is_broken:
+                self._node.disconnected(self, session, on_death=end)
+            else:
+                end()
 
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""
@@ -573,22 +580,24 @@ class ConnectedClient(GrpcConnection):
             session = (
                 self._id if principal is None else session_of(principal.identity.name, self._id)
             )
-            done = await write_for(
-                node, principal, [Attach(session, node.name, lease_ms, lease_ms)]
-            )
+            attach = Attach(session, node.name, lease_ms, min(GRACE_MS_DEFAULT, lease_ms))
+            done = await write_for(node, principal, [attach])
             attachment = Attachment(unwrap(done.outcomes[0]))
-            node.own_session(session, attachment, lease_ms, lease_ms, self)
+            origin = origin_of(self.client_info.address, principal)
+            node.own_session(session, attachment, lease_ms, attach.grace_ms, self, origin)
             self._sessions[principal] = session
         if self.is_closed:
             raise UnknownSession("The connection is closed.")
         return self._sessions[principal]
 
-    async def _end_sessions(self) -> None:
-        PROTOCOL.set(NACOS)
-        for principal, session in list(self._sessions.items()):
+    def _end_session(self, principal: Principal | None, session: SessionId) -> None:
+        async def detach() -> None:
+            PROTOCOL.set(NACOS)
             # Errors can be ignored, because the session also ends when its lease expires.
             with contextlib.suppress(WaypostError):
                 await write_for(self._node, principal, [Detach(session)])
+
+        self._clients.run(detach())
 
     def session_moved(self) -> None:
         self.send_away()

@@ -5,7 +5,7 @@ from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, origin_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.replica import Owner
@@ -98,8 +98,9 @@ class ConnectionSession:
         (outcome,) = outcomes
         if isinstance(outcome, int):
             self.id = attach.session
+            origin = origin_of(connection.client_info.address, self.principal)
             node.own_session(
-                attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, self
+                attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, self, origin
             )
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:

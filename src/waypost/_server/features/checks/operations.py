@@ -33,10 +33,16 @@ from waypost._protocol.health_checks import (
 )
 from waypost._server.catalog.checks import confirmed_by
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, Principal, require
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    SOCKET,
+    Principal,
+    origin_of,
+    require,
+)
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
+from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost.model import InstanceId, Revision, ServiceName
 
 
@@ -67,9 +73,7 @@ class CheckOperations:
         Every API must call this method, because a client could otherwise forge ``registered_from``.
         ``client`` is empty if the request came through a proxy.
         """
-        principal = principal or PRINCIPAL.get()
-        is_trusted = principal is not None and principal.may_operate("")
-        host = ANYWHERE if is_trusted else self._allowed.registered_from(client)
+        host = self._allowed.registered_from(origin_of(client, principal or PRINCIPAL.get()))
         return tuple(
             structs.replace(check, registered_from=host if check.kind in DIALLED_KINDS else "")
             for check in checks

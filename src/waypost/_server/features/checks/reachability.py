@@ -21,6 +21,7 @@ from typing import Final
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.wire import Verified
+from waypost._server.registry.sessions.leases import PortState
 from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
 
@@ -62,18 +63,14 @@ class Reachability:
         Raises:
             NotDialled: This node is too busy, or may not connect to the address for that client.
         """
-        self._admit()
         hint = (
             f" The provider connects from {seen_as}. Did you mean that address?"
             if seen_as and seen_as != host
             else " Check that the provider is listening and that no firewall blocks the port."
         )
         target = join_host_port(host, port)
-        origin = self._dialer.allowed.registered_from(seen_as)
-        await self._dialer.load_names(host, origin)
         try:
-            async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
-                await self._dialer.dial(host, origin, lambda address: _connect(address, port))
+            await self._dial(host, port, seen_as)
         except TimeoutError:
             return Verified(False, f"{target} did not respond within 1 s.{hint}", seen_as)
         except OSError as error:
@@ -83,6 +80,23 @@ class Reachability:
         except UnicodeError as error:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)
+
+    async def port_state(self, host: str, port: int, seen_as: str) -> PortState:
+        """Return how ``host:port`` responds to a connection on behalf of a client."""
+        try:
+            await self._dial(host, port, seen_as)
+        except ConnectionRefusedError:
+            return "closed"
+        except (OSError, UnicodeError, NotDialled):
+            return "unknown"
+        return "open"
+
+    async def _dial(self, host: str, port: int, seen_as: str) -> None:
+        self._admit()
+        origin = self._dialer.allowed.registered_from(seen_as)
+        await self._dialer.load_names(host, origin)
+        async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
+            await self._dialer.dial(host, origin, lambda address: _connect(address, port))
 
     def _admit(self) -> None:
         if (now_s := time.monotonic()) >= self._second_ends_s:

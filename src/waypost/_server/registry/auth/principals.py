@@ -48,6 +48,7 @@ from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Owner
+from waypost._server.transport.allowed_addresses import ANYWHERE
 from waypost.errors import Denied, Overloaded, TokenExpired, Unauthenticated, WaypostError
 from waypost.model import ServiceName
 
@@ -333,6 +334,11 @@ PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default
 """The principal of the current task. ``NodeRegistry.write`` checks this principal's permissions."""
 PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 """The protocol on which the current request arrived. The change history records this value."""
+
+
+def origin_of(client: str, principal: Principal | None) -> str:
+    """Return the origin of a client's registrations, which limits where the node may connect."""
+    return ANYWHERE if principal is not None and principal.may_operate("") else client
 
 
 def require(*commands: Command) -> None:

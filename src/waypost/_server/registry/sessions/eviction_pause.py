@@ -224,6 +224,15 @@ class EvictionPause:
             self._report(silence, "kept" if is_kept else "overdue")
         return is_kept
 
+    def may_keep(self, subject: Subject) -> bool:
+        """Return True if a silent subject would be kept, should one more provider fall silent."""
+        silence = self._silences.get(subject)
+        return (
+            silence is not None
+            and self._count_together(silence) >= TOGETHER_MIN - 1
+            and any(map(self._exceeds_silent_share, {service for service, _ in silence.instances}))
+        )
+
     def waits_for_agent(self, key: CheckKey, interval_ns: int | None = None) -> bool:
         """Return True if a check may lack a report only because its machine's agent is silent.
 

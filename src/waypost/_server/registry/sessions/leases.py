@@ -6,6 +6,11 @@ session that was active in the meantime is rescheduled when it reaches the top. 
 are logged: ``Suspect`` when a connection breaks, and ``Expire`` when the grace period or lease
 ends. ``eviction_pause`` can postpone the end of a lease.
 
+A broken connection does not prove that the provider has died, so the node tests the provider's
+port. If the port is closed, the session ends with its grace period. If it is open, the provider is
+merely silent, and has its whole lease to return. If the test has no result, the provider counts as
+silent only if others are silent too.
+
 The log determines which node owns a session. After the log or an API changes a session, the next
 tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
 when it loses its session.
@@ -17,7 +22,7 @@ of the stall, because the node could not receive renewals (Lifeguard, Dadgar et 
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
@@ -52,6 +57,8 @@ This allowance prevents frequent rebuilds of a small heap.
 """
 
 
+PortState = Literal["open", "closed", "unknown"]
+"""Whether a provider's port accepts connections, refuses them, or could not be tested."""
 Find = Callable[[SessionId], Session | None]
 """A function that looks up a session in the catalog by id."""
 
@@ -85,6 +92,11 @@ class SessionConnection(Protocol):
         ...
 
 
+class _LostConnection(NamedTuple):
+    ttl_ns: int
+    on_death: Callable[[], None] | None
+
+
 class OwnedSession:
     """The lease state of a session that this node owns."""
 
@@ -97,6 +109,9 @@ class OwnedSession:
         "interval_ns",
         "is_expiring",
         "last_contact_ns",
+        "lost",
+        "origin",
+        "port",
         "renewed_ns",
         "ttl_ns",
     )
@@ -116,6 +131,16 @@ class OwnedSession:
         self.connection: SessionConnection | None = None
         self.deadline_ns = now_ns + ttl_ns
         self.is_expiring = False
+        self.lost: _LostConnection | None = None
+        self.origin = ""
+        """The client's address, which determines the addresses that the node may test."""
+        self.port: PortState = "unknown"
+        """The latest conclusive result of a test of the provider's port."""
+
+    @property
+    def is_in_grace(self) -> bool:
+        """Whether the connection has broken, and the grace period has replaced the lease."""
+        return self.lost is not None and self.ttl_ns == 0
 
 
 class OwnedSessions:
@@ -139,6 +164,8 @@ class OwnedSessions:
         """
         self._heap: list[tuple[int, int, str, Attachment]] = []
         self._pushes = 0
+        self.test_port: Callable[[OwnedSession], None] | None = None
+        """Starts a test that calls ``port_tested``. Without it, a lost connection means death."""
 
     def __len__(self) -> int:
         return len(self._held)
@@ -178,6 +205,10 @@ class OwnedSessions:
         """Record an explicit renewal of a session's lease."""
         held.interval_ns = max(held.interval_ns, now_ns - held.last_contact_ns)
         held.last_contact_ns = held.renewed_ns = now_ns
+        self._heard(held)
+
+    def _heard(self, held: OwnedSession) -> None:
+        held.port = "unknown"
         self._pause.heard(held.id)
 
     def ended(self, session: str) -> None:
@@ -246,12 +277,23 @@ class OwnedSessions:
             if held.connection is not None:
                 held.connection.session_expired()
 
-    def disconnected(self, connection: SessionConnection, session: str, now_ns: int) -> None:
-        """Handle a broken connection by marking its session as suspect for the grace period."""
+    def disconnected(
+        self,
+        connection: SessionConnection,
+        session: str,
+        now_ns: int,
+        on_death: Callable[[], None] | None = None,
+    ) -> None:
+        """Handle a broken connection by marking its session as suspect for the grace period.
+
+        ``on_death`` is called as soon as the provider's port is known to be closed.
+        """
         held = self._held.get(session)
         if held is None or held.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
-        held.connection = None
+        held.connection, held.lost = None, _LostConnection(held.ttl_ns, on_death)
+        held.last_contact_ns = now_ns
+        held.port = "closed" if self.test_port is None else "unknown"
         grace_ns = held.grace_ns
         if self._pause.keeps(session):
             # When the network recovers, the connection that the client has abandoned is reset
@@ -263,7 +305,20 @@ class OwnedSessions:
             self._expire(held, "connection lost")
             return
         self._propose(Suspect(held.id, held.attachment))
-        self._push(held, held.deadline_ns)
+        self._request_test(held)
+        self._push(held, _mid_grace_ns(held))
+
+    def port_tested(self, held: OwnedSession, state: PortState) -> None:
+        """Record the state of a provider's port, and end the session if the provider has died."""
+        if self._held.get(held.id) is not held or held.is_expiring or state == "unknown":
+            return
+        # A port that was never open may be behind a firewall that rejects this node's packets.
+        has_died = state == "closed" and (held.lost is not None or held.port == "open")
+        held.port = state
+        if has_died and held.lost is not None and held.lost.on_death is not None:
+            held.lost.on_death()
+        if has_died and not held.is_in_grace and self._pause.noticed_ns(held.id) is not None:
+            self._expire(held, "lease expired: the provider's port is closed")
 
     def dismissed(self, connection: SessionConnection, session: str) -> None:
         """Let a session's lease run on after this node has closed its connection."""
@@ -303,23 +358,43 @@ class OwnedSessions:
             held = self._held.get(session)
             if held is None or held.attachment != attachment or held.is_expiring:
                 continue
-            if held.connection is None and held.ttl_ns == 0:
-                if held.deadline_ns <= now_ns:
-                    self._expire(held, "connection lost")
-                else:
-                    self._push(held, held.deadline_ns)
-                continue
-            if not self._check_lease(held, now_ns):
+            if held.is_in_grace:
+                self._check_grace(held, now_ns)
+            elif not self._check_lease(held, now_ns):
                 lapsed.append(held)
         # Decide only now, because each decision depends on which other sessions are silent.
         for held in dict.fromkeys(lapsed):
             if self._pause.keeps(held.id, interval_ns=held.interval_ns):
                 if held.connection is not None:
                     held.connection.ping()
+                self._request_test(held)
                 self._push(held, now_ns + min(held.ttl_ns // PINGS_PER_LEASE, _KEPT_NS))
             else:
                 silent_s = (now_ns - held.last_contact_ns) / 1e9
                 self._expire(held, f"lease expired: no heartbeat for {silent_s:.1f} s")
+
+    def _check_grace(self, held: OwnedSession, now_ns: int) -> None:
+        """Report a session without a connection, and expire it or resume its lease when due."""
+        assert held.lost is not None
+        if now_ns < _mid_grace_ns(held):
+            self._push(held, _mid_grace_ns(held))
+            return
+        if held.port != "closed":
+            silent_ms = (now_ns - held.last_contact_ns) // 1_000_000
+            self._pause.overdue(held.id, silent_ms, held.lost.ttl_ns // 1_000_000)
+        if now_ns < held.deadline_ns:
+            if held.port == "open":  # A dying process may close its port after its connection.
+                self._request_test(held)
+            self._push(held, held.deadline_ns)
+        elif held.port == "open" or (held.port == "unknown" and self._pause.may_keep(held.id)):
+            held.ttl_ns = held.lost.ttl_ns
+            self._push(held, now_ns)
+        else:
+            self._expire(held, "connection lost")
+
+    def _request_test(self, held: OwnedSession) -> None:
+        if self.test_port is not None:
+            self.test_port(held)
 
     def _check_lease(self, held: OwnedSession, now_ns: int) -> bool:
         """Ping and report a silent session, and return False if its lease has ended."""
@@ -330,7 +405,7 @@ class OwnedSessions:
         if silent_ns >= (PINGS_PER_LEASE - 1) * step:
             self._pause.overdue(held.id, silent_ns // 1_000_000, held.ttl_ns // 1_000_000)
         elif noticed_ns is not None and _last_heard(held) >= noticed_ns:
-            self._pause.heard(held.id)
+            self._heard(held)
         if silent_ns >= held.ttl_ns:
             return False
         if held.connection is not None and silent_ns >= step:
@@ -371,6 +446,11 @@ def _trusted_ns(held: OwnedSession) -> int:
     """Return how long a session may be idle before it becomes suspect or expires."""
     is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
     return held.grace_ns if is_suspected_first else held.ttl_ns
+
+
+def _mid_grace_ns(held: OwnedSession) -> int:
+    """Return when to report a lost connection, so that all nodes know of it before they decide."""
+    return (held.last_contact_ns + held.deadline_ns) // 2
 
 
 def _last_heard(held: OwnedSession) -> int:

@@ -113,11 +113,17 @@ class Liveness:
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
-    def disconnected(self, connection: SessionConnection, session: str, now_ns: int) -> None:
+    def disconnected(
+        self,
+        connection: SessionConnection,
+        session: str,
+        now_ns: int,
+        on_death: Callable[[], None] | None = None,
+    ) -> None:
         """Start the grace period of a session whose connection has broken."""
         # Otherwise the next tick would blame the outage, and replace the grace period with a lease.
         self._end_outage(now_ns)
-        self.sessions.disconnected(connection, session, now_ns)
+        self.sessions.disconnected(connection, session, now_ns, on_death)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.

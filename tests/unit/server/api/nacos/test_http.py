@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
 
@@ -216,6 +218,7 @@ async def test_beat_makes_an_instance_healthy(nacos: NacosHarness):
     assert [each.health for each in nacos.records("web")] == ["passing"]
 
 
+@pytest.mark.blocked_hosts("2001:db8::7")
 async def test_extreme_values_that_nacos_accepts_are_accepted(nacos: NacosHarness):
     peer = await nacos.connect()
     await peer.register("web", 80, ip="[2001:db8::7]", weight=1e7, instanceId="mine")

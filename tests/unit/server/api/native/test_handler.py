@@ -559,7 +559,7 @@ async def test_superseded_registration_changes_nothing() -> None:
 
         assert refused.code == "superseded"
         assert native.record("orders", "o-1").instance.incarnation == taken
-        assert native.record("orders", "o-1").instance.host == "10.0.0.1"
+        assert native.record("orders", "o-1").instance.host == "127.1.0.1"
 
 
 async def test_write_retried_on_another_connection_is_applied_once(

@@ -11,7 +11,7 @@ from waypost._protocol.health_checks import Check
 from waypost.model import Instance, resolvable
 from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 
-ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
+ORDERS = Instance("orders", "o-1", "127.1.0.1", 1)
 
 
 def usable(native: NativeHarness) -> list[str]:

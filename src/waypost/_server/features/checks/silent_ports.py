@@ -1,0 +1,72 @@
+"""Test the port of a provider that has lost its connection, or whose eviction is paused.
+
+A connection also breaks if a firewall rejects it or a proxy restarts, so only a refused connection
+to the provider's own port shows that the provider has died. ``registry.sessions.leases`` requests
+the tests and acts on their results.
+"""
+
+import asyncio
+import contextvars
+from typing import Final
+
+from waypost._server.features.checks.reachability import TESTS_PER_S_MAX, Reachability
+from waypost._server.registry.node import Node
+from waypost._server.registry.sessions.leases import OwnedSession
+from waypost.model import Instance
+
+_INTERVAL_S: Final = 2 / TESTS_PER_S_MAX
+"""The time between the starts of tests, which leaves half of the node's tests to new providers."""
+
+
+class SilentPorts:
+    """Tests the ports of this node's sessions in turn. Each session is queued at most once."""
+
+    def __init__(self, node: Node, reachability: Reachability) -> None:
+        self._node = node
+        self._reachability = reachability
+        self._lost: dict[OwnedSession, None] = {}
+        """The sessions in their grace period, which ends soon. They are tested first."""
+        self._paused: dict[OwnedSession, None] = {}
+        self._task: asyncio.Task[None] | None = None
+        node.sessions.test_port = self._add
+        node.on_stop.append(self._close)
+
+    def _add(self, held: OwnedSession) -> None:
+        (self._lost if held.is_in_grace else self._paused)[held] = None
+        if self._task is None or self._task.done():
+            # The task outlives the connection, so it must not retain the connection's principal.
+            self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+
+    def _close(self) -> None:
+        self._node.sessions.test_port = None
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        tests: set[asyncio.Task[None]] = set()
+        async with asyncio.TaskGroup() as group:
+            # Keep polling while tests are running, so that a slow test delays no other.
+            while (queue := self._lost or self._paused) or tests:
+                if queue:
+                    held = next(iter(queue))
+                    del queue[held]
+                    if (instance := self._instance_of(held)) is None:
+                        self._node.sessions.port_tested(held, "closed")
+                        await asyncio.sleep(0)
+                        continue
+                    tests.add(test := group.create_task(self._test(held, instance)))
+                    test.add_done_callback(tests.discard)
+                await asyncio.sleep(_INTERVAL_S)
+
+    def _instance_of(self, held: OwnedSession) -> Instance | None:
+        """Return an instance that is worth keeping, or None if the session has none or moved."""
+        catalog = self._node.catalog
+        session = catalog.sessions.find(held.id)
+        if session is None or session.attachment != held.attachment:
+            return None
+        records = (record for record in catalog.held(session) if record.health != "draining")
+        return next((record.instance for record in records), None)
+
+    async def _test(self, held: OwnedSession, instance: Instance) -> None:
+        state = await self._reachability.port_state(instance.host, instance.port, held.origin)
+        self._node.sessions.port_tested(held, state)
