@@ -263,9 +263,11 @@ async def test_pause_for_silent_agents_survives_the_loss_and_restart_of_a_node(
         await faulty.start(lost)
         await wait_until(is_paused)
 
-        changes = [c.record for c in recorder.changes if c.record.instance.id in ("m1", "m2")]
-        assert {record.health for record in changes} == {"passing"}
-        assert [record.suspect for record in changes] == [False, False, True, True]
+        await consumer.register(service, port=80, id="last")
+        await recorder.next_of("up", "last")
+        records = [change.record for change in recorder.changes[:-1]]
+        assert {record.health for record in records} == {"passing"}
+        assert [record.suspect for record in records] == [False, False, True, True]
 
 
 @on(REPLICATED)

@@ -349,7 +349,7 @@ def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:
 
 
 @pytest.mark.parametrize(("port", "kept"), [("open", 3), ("unknown", 3), ("closed", 0)])
-def test_providers_that_lose_their_connections_together_are_kept_unless_their_ports_are_closed(
+def test_connections_lost_together_pause_eviction_unless_the_ports_are_closed(
     port: PortState, kept: int
 ) -> None:
     cluster = Cluster()
