@@ -45,6 +45,9 @@ class Relay:
     def __init__(self, target: str) -> None:
         self._target = target
         self._writers: set[asyncio.StreamWriter] = set()
+        self.is_flowing = asyncio.Event()
+        """While this event is clear, the relay holds all data back, as if the target hung."""
+        self.is_flowing.set()
 
     def switch(self, target: str) -> None:
         """Reset all connections, and forward new ones to another address."""
@@ -63,15 +66,16 @@ class Relay:
         try:
             from_target, to_target = await asyncio.open_connection(*split_host_port(self._target))
             with closing(to_target):
-                await asyncio.gather(_copy(reader, to_target), _copy(from_target, writer))
+                await asyncio.gather(self._copy(reader, to_target), self._copy(from_target, writer))
         finally:
             self._writers.remove(writer)
 
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with closing(writer), suppress(OSError):
-        while (data := await reader.read(65_536)) and not writer.is_closing():
-            writer.write(data)
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while (data := await reader.read(65_536)) and not writer.is_closing():
+                await self.is_flowing.wait()
+                if not writer.is_closing():
+                    writer.write(data)
 
 
 @asynccontextmanager

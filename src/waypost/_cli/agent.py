@@ -81,7 +81,7 @@ def _networks(text: str) -> tuple[Network, ...]:
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Save the registrations here, so that the agent can repeat them after a restart.",
+    help="Save the registrations and the cache here, so that they survive a restart.",
 )
 @click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
 def agent(server: str, verbose: int, **options: Any) -> int:

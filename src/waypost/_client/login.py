@@ -18,6 +18,10 @@ RETRY_MIN_S: Final = 0.5
 """The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
 
 
+class UnreadableJwt(Unauthenticated):
+    """The file has no JWT at the moment. The registry has not refused anything."""
+
+
 class LoginConnection(Protocol):
     """The subset of the ``Connection`` interface that ``Login`` needs."""
 
@@ -71,9 +75,11 @@ class Login:
 
 def _read_jwt(file: Path) -> str:
     try:
-        return file.read_text().strip()
+        text = file.read_text().strip()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise Unauthenticated(
-            f"The JWT in {file} cannot be read ({why}). Check the path after 'jwt:'."
-        ) from None
+    else:
+        if text.count(".") == 2:
+            return text
+        why = "not a JWT"
+    raise UnreadableJwt(f"The JWT in {file} cannot be read ({why}). Check the path after 'jwt:'.")

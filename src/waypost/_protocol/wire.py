@@ -92,7 +92,7 @@ AGENT_REPORT: Final = 26
 The body is ``AgentReport``, and the response is ``AgentState``.
 """
 AGENT_DNS: Final = 27
-"""The frame kind with which an agent forwards a DNS query. The response is the DNS reply."""
+"""The frame kind with which an agent forwards a DNS query. The response is ``AgentReply``."""
 AGENT_TUNNEL: Final = 28
 """The frame kind that an agent sends instead of ``HELLO`` to switch the connection to HTTP/1.1.
 
@@ -292,6 +292,8 @@ class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     entries: AgentEntries | None
     """The entries, or None if their digest equals the one in the request."""
+    changes: bytes
+    """The summary of the node's changes (see ``change_counters``)."""
 
 
 class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -300,6 +302,19 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     query: bytes
     over_tcp: bool
+    digest: bytes = b""
+    """The digest of the agent's copy of the answer."""
+
+
+class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The response to ``AgentQuery``."""
+
+    reply: bytes
+    revision: Revision = 0
+    digest: bytes = b""
+    """The digest of the complete answer, or b"" if the reply is an error or was forwarded."""
+    copy: bytes = b""
+    """The complete answer, or b"" if the agent has it or no CNAME target could be resolved."""
 
 
 class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -868,5 +883,6 @@ decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
 decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
 decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode
+decode_agent_reply = msgspec.msgpack.Decoder(AgentReply).decode
 decode_agent_query = msgspec.msgpack.Decoder(AgentQuery).decode
 decode_agent_tunnel = msgspec.msgpack.Decoder(AgentTunnel).decode

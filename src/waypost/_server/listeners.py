@@ -17,7 +17,7 @@ import msgspec
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.wire import AgentQuery
+from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
@@ -287,7 +287,7 @@ class AgentListeners:
     def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
         return self._running(HttpListener, "http").server.accept_tunnel(agent, is_tls)
 
-    async def answer_dns(self, request: AgentQuery, sender: str) -> bytes:
+    async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:
         return await self._running(DnsListener, "dns").server.answer_agent(request, sender)
 
     def _running(self, kind: type[_L], port: str) -> _L:

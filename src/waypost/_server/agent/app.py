@@ -12,9 +12,11 @@ from waypost._protocol.connection_string import ConnectionString, parse_connecti
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import validate_token
+from waypost._server.agent.cache import DNS_OWNER, Cache, Entry
 from waypost._server.agent.consul import HOLD_S, ConsulProxy
 from waypost._server.agent.dns import DnsProxy
 from waypost._server.agent.journal import Journal
+from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
@@ -62,14 +64,15 @@ class Agent:
             self._journal,
             lambda: self._default_token,
         )
+        self._lookups = lookups = Lookups(Cache(config.data_dir), self.session)
         files = Files()
         self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
         hosts = Hosts([config.name, *config.public_names, *names_of_this_machine()], DOMAINS)
-        proxy = ConsulProxy(
-            self.session, self._journal, self._tracker, hosts, config.default_token_from
+        self._consul = ConsulProxy(
+            self.session, self._journal, lookups, self._tracker, hosts, config.default_token_from
         )
-        self._http = HttpServer(proxy, files, config.host, config.http_port)
-        self._dns = DnsProxy(self.session, self._tracker)
+        self._http = HttpServer(self._consul, files, config.host, config.http_port)
+        self._dns = DnsProxy(self.session, lookups, self._tracker)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -77,13 +80,14 @@ class Agent:
 
         Raises:
             OSError: A port or the data directory is unavailable.
-            WaypostError: The registry rejects the agent's token.
+            WaypostError: The registry rejects the agent's token, which has not merely expired.
         """
         config, session = self._config, self.session
         await self._journal.save()
         self.addresses["http"] = join_host_port(*await self._http.start())
         self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
-        self._tasks = [asyncio.create_task(each) for each in (session.run(), self._refresh())]
+        caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
+        self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
         if isinstance(session.refusal, Denied | Invalid | Unauthenticated):
@@ -104,6 +108,10 @@ class Agent:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._lookups.stop()
+
+    async def _refresh_entry(self, entry: Entry) -> None:
+        await (self._dns if entry.owner == DNS_OWNER else self._consul).refresh(entry)
 
     async def _refresh(self) -> None:
         while True:

@@ -1,46 +1,221 @@
-"""The latest response to each read, for use while the registry is unreachable."""
+"""The latest response to each read, in memory and in the agent's data directory.
 
-import time
-from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
-
-_V = TypeVar("_V")
-
-AGE_S_MAX: Final = 3_600.0
-"""The maximum age of a usable response when an outage begins.
-
-An older response probably lists instances that have moved. The limit excludes the outage itself,
-because no newer response exists.
+Entries belong to the hash of the token that read them, so the file contains no tokens. The file is
+a checksum followed by MessagePack. The agent can work without it, so a damaged file is ignored.
 """
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from waypost._server.api.http_server.responses import Headers
+from waypost._server.pki.private_files import replace_private
+
+log = logging.getLogger("waypost.agent")
+
+FILE: Final = "cache"
+DNS_OWNER: Final = b"dns"
+"""The owner of all DNS answers, because DNS clients have no tokens."""
+BYTES_MAX: Final = 10 << 20
+"""The size of the cache, which fits the health entries of about 6,000 instances."""
+WRITE_BYTES_PER_S: Final = 256 << 10
+"""The limit on the rate of writes to the file, so that a large cache does not keep a disk busy."""
 _ENTRY_BYTES: Final = 1_024
-"""The approximate memory that an entry uses in addition to its key and body."""
+"""The approximate memory that an entry uses in addition to its subject and body."""
+_CHECKSUM_BYTES: Final = 4
+
+Key = tuple[bytes, bytes]
+"""The owner and the subject of an entry."""
 
 
-class Cache(Generic[_V]):
-    """A cache that drops its oldest entries when it is full."""
+class Entry(msgspec.Struct, kw_only=True, gc=False):
+    """A response from a node."""
 
-    def __init__(self, bytes_max: int) -> None:
-        self._free_bytes = self._bytes_max = bytes_max
-        self._entries: dict[Hashable, tuple[_V, int, float]] = {}
-        """The value, its size and the time of its arrival, oldest first."""
+    owner: bytes
+    """The hash of the request's token, or ``DNS_OWNER``."""
+    subject: bytes
+    body: bytes
+    status: int = 0
+    headers: Headers = []
+    cluster: str
+    """The id of the registry that responded."""
+    revision: int
+    request: bytes = b""
+    """The request that refreshes the entry, or b"" if the entry is not refreshed."""
+    uses_default_token: bool = False
+    is_minor: bool = False
+    """True if the entry is not a lookup. Such entries have their own share of the space."""
+    is_saved: bool = True
+    counters: tuple[int, ...] = ()
+    """The change counters of the services that the response depends on."""
+    stamp: bytes = b""
+    """The values of those counters before the request was sent."""
+    fetched_s: float = msgspec.field(default_factory=time.monotonic)
+    used_s: float = msgspec.field(default_factory=time.monotonic)
+    attempted_s: float = 0.0
+    """The time of the latest refresh that has left the entry in place, or 0."""
 
-    def put(self, key: Hashable, value: _V, size: int) -> None:
-        """Store a value whose key and body have ``size`` bytes, unless it is too large."""
-        self.drop(key)
-        size += _ENTRY_BYTES
-        if size <= self._bytes_max // 2:
-            self._entries[key] = value, size, time.monotonic()
-            self._free_bytes -= size
-            while self._free_bytes < 0:
-                self.drop(next(iter(self._entries)))
+    @property
+    def key(self) -> Key:
+        return self.owner, self.subject
 
-    def drop(self, key: Hashable) -> None:
+    @property
+    def share(self) -> tuple[bytes, bool]:
+        return self.owner, self.is_minor
+
+    @property
+    def size(self) -> int:
+        return _ENTRY_BYTES + len(self.subject) + len(self.request) + len(self.body)
+
+
+class _Saved(msgspec.Struct):
+    wall_s: float
+    monotonic_s: float
+    entries: list[Entry]
+
+
+class Cache:
+    """A bounded set of entries.
+
+    A full cache drops the least recently used entry of its largest share, so a client that reads
+    many names displaces only its own entries.
+    """
+
+    def __init__(self, data_dir: Path | None) -> None:
+        """Load the cache from ``data_dir``, or keep it in memory if that is None."""
+        self.tokens: dict[bytes, str] = {}
+        """The tokens with which the owners' entries are refreshed. They are never saved."""
+        self._file = None if data_dir is None else data_dir / FILE
+        self._entries: dict[Key, Entry] = {}
+        """The entries, least recently used first."""
+        self._sizes = Counter[tuple[bytes, bool]]()
+        self._size = 0
+        self._next_save_s = 0.0
+        self._saving: asyncio.Future[None] | None = None
+        self._has_failed = self._has_changed = False
+        for entry in () if self._file is None else _load(self._file):
+            self.put(entry)
+        self._has_changed = False
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(list(self._entries.values()))
+
+    def can_refresh(self, entry: Entry) -> bool:
+        """Return True if the entry has a request, and the token for that request is known."""
+        has_token = entry.uses_default_token or entry.owner in self.tokens
+        return bool(entry.request) and (has_token or entry.owner == DNS_OWNER)
+
+    def get(self, key: Key) -> Entry | None:
+        return self._entries.get(key)
+
+    def use(self, key: Key) -> Entry | None:
+        """Return an entry, and record that a client has requested it."""
         if (entry := self._entries.pop(key, None)) is not None:
-            self._free_bytes += entry[1]
+            self._entries[key], entry.used_s = entry, time.monotonic()
+        return entry
 
-    def find(self, key: Hashable, outage_s: float) -> tuple[_V, float] | None:
-        """Return a value and its age in seconds, given the duration of the outage so far."""
-        if (entry := self._entries.get(key)) is None:
-            return None
-        age_s = time.monotonic() - entry[2]
-        return (entry[0], age_s) if age_s - outage_s <= AGE_S_MAX else None
+    def put(self, entry: Entry) -> None:
+        """Store an entry, unless it is too large. A replacement does not count as a use."""
+        if entry.size > BYTES_MAX // 2:
+            self.drop(entry.key)
+            return
+        before = self._entries.get(entry.key)
+        self._entries[entry.key] = entry
+        self._count(entry, entry.size)
+        if before is not None:
+            entry.used_s = before.used_s
+            self._count(before, -before.size)
+        if entry.is_saved:
+            is_new = before is None or not before.is_saved
+            # Replies from upstream DNS servers differ every time, so they alone cause no write.
+            is_different = before is not None and entry.request and before.body != entry.body
+            self._has_changed |= bool(is_new or is_different)
+        while self._size > BYTES_MAX:
+            ((largest, _),) = self._sizes.most_common(1)
+            self.drop(next(key for key, each in self._entries.items() if each.share == largest))
+
+    def drop(self, key: Key) -> None:
+        if (entry := self._entries.pop(key, None)) is not None:
+            self._count(entry, -entry.size)
+            self._has_changed |= entry.is_saved
+
+    def revoke(self, owner: bytes | None = None) -> None:
+        """Drop the entries of one owner or of all, and let the next save happen without delay."""
+        for entry in self:
+            if owner in (None, entry.owner):
+                self.drop(entry.key)
+                self._next_save_s = 0.0
+
+    def _count(self, entry: Entry, size: int) -> None:
+        self._size += size
+        self._sizes[entry.share] += size
+        if not self._sizes[entry.share]:
+            del self._sizes[entry.share]
+            if (entry.owner, not entry.is_minor) not in self._sizes:
+                self.tokens.pop(entry.owner, None)
+
+    async def save(self, *, is_last: bool = False) -> None:
+        """Write the changed cache to its file if the rate allows it. Only log a failure."""
+        if self._saving is not None:  # A canceled call has left its write running.
+            await asyncio.wait([self._saving])
+        now_s = time.monotonic()
+        if (
+            self._file is None
+            or not self._has_changed
+            or not (is_last or now_s >= self._next_save_s)
+        ):
+            return
+        entries = [each for each in self._entries.values() if each.is_saved]
+        content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries))
+        self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
+        self._saving = asyncio.get_running_loop().run_in_executor(
+            None, self._write, self._file, content
+        )
+        await asyncio.wait([self._saving])
+
+    def _write(self, file: Path, content: bytes) -> None:
+        try:
+            replace_private(file, crc32(content).to_bytes(_CHECKSUM_BYTES) + content)
+        except OSError as error:
+            if not self._has_failed:
+                log.warning("The agent cannot save its cache (%s). Repair its --data-dir.", error)
+            self._has_failed = self._has_changed = True
+            # The old file may have the entries of a revoked token.
+            with contextlib.suppress(OSError):
+                file.unlink()
+        else:
+            self._has_failed = False
+
+
+def _load(file: Path) -> list[Entry]:
+    """Read the saved entries, and convert their times to this process's clock."""
+    try:
+        for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
+            unfinished.unlink()
+        with file.open("rb") as stream:
+            checksum, content = stream.read(_CHECKSUM_BYTES), stream.read(2 * BYTES_MAX)
+        if crc32(content).to_bytes(_CHECKSUM_BYTES) != checksum:
+            raise msgspec.DecodeError("wrong checksum")
+        saved = msgspec.msgpack.decode(content, type=_Saved)
+    except FileNotFoundError:
+        return []
+    except (OSError, msgspec.DecodeError) as error:
+        log.warning(
+            "The agent starts with an empty cache, because %s is unusable (%s).", file, error
+        )
+        return []
+    now_s = time.monotonic()
+    shift_s = now_s - saved.monotonic_s
+    for entry in saved.entries:
+        entry.fetched_s += shift_s - max(0, time.time() - saved.wall_s)
+        entry.used_s += shift_s  # A wrong clock must not make an entry look unused.
+        entry.stamp, entry.attempted_s = b"", 0.0
+    return saved.entries

@@ -1,9 +1,10 @@
 """Serve the Consul API by forwarding each request to a node.
 
-While no node can serve a request, the agent does the following:
+While no node can serve a request in time, the agent does the following:
 
 - A read gets the latest response for the same token, marked as stale. Reads of keys, sessions and
   events must allow stale data, because a lock holder relies on errors to learn of an outage.
+  A token that has expired still gets its cached responses.
 - A change to this machine's services and checks is added to the journal, as in Consul.
 - Any other request fails.
 
@@ -16,18 +17,23 @@ import logging
 import math
 import re
 import time
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
+from functools import partial
 from typing import Any, Final
-from urllib.parse import unquote_to_bytes
+from urllib.parse import unquote, unquote_to_bytes
 
 import msgspec
 
+from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback, read_address
-from waypost._server.agent.cache import Cache
+from waypost._server.agent import cache
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
-from waypost._server.agent.session import AgentSession, is_outage
+from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
+from waypost._server.agent.session import AgentSession, has_expired_token, is_outage
 from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
-from waypost._server.api.consul.errors import PLAIN, ConsulError, error_response
+from waypost._server.api.consul.blocking_queries import JITTER
+from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.request import ClientGone
@@ -45,8 +51,8 @@ HOLD_S: Final = 5.0
 """How long requests wait at the start of an outage. The value exceeds the time of an election."""
 RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
-CACHE_BYTES: Final = 8 << 20
-"""The size of the response cache, which fits the health entries of about 5,000 instances."""
+POLL_S: Final = 1.0
+"""The same delay for a blocking query that the cache can serve, which may wait for minutes."""
 _TOKEN: Final = re.compile(r"[!-~]*")
 _FORWARDED_HEADERS: Final = (
     "accept",
@@ -64,14 +70,23 @@ _MODE_PARAMETERS: Final = (
     b"wait",
 )
 """The parameters that choose when and where a read is served, but not its subject."""
+_SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
+_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/")
 _ALWAYS_CACHED: Final = (
-    "/v1/catalog/",
-    "/v1/health/",
+    *_LOOKUPS,
     "/v1/agent/self",
     "/v1/agent/service",
     "/v1/agent/checks",
 )
 _CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
+
+
+class _Check(msgspec.Struct, rename="pascal"):
+    status: str
+
+
+class _Instance(msgspec.Struct, rename="pascal"):
+    checks: list[_Check] = []
 
 
 class ConsulProxy:
@@ -81,6 +96,7 @@ class ConsulProxy:
         self,
         session: AgentSession,
         journal: Journal,
+        lookups: Lookups,
         connection_tracker: ConnectionTracker,
         hosts: Hosts,
         trusted: Collection[Network],
@@ -91,7 +107,7 @@ class ConsulProxy:
         self._journal = journal
         self._hosts = hosts
         self._trusted = trusted
-        self._cache = Cache[BufferedResponse](CACHE_BYTES)
+        self._lookups = lookups
         self._reads: set[asyncio.Task[BufferedResponse]] = set()
 
     def at_once(self, request: HttpRequest) -> None:
@@ -136,7 +152,10 @@ class ConsulProxy:
             encode_headers({name: headers[name] for name in _FORWARDED_HEADERS if name in headers}),
         )
         if method != "GET":
-            return await self._write(path, request)
+            response = await self._write(path, request)
+            if path == "/v1/acl/logout" and response.status_code == 200:
+                self._lookups.cache.revoke(self._key_of(request)[0])
+            return response
         # A blocking query holds a connection to the node, so end it when the client leaves.
         task = asyncio.ensure_future(self._read(path, request, query))
         self._reads.add(task)
@@ -174,34 +193,112 @@ class ConsulProxy:
         session, failed_s = self._session, time.monotonic()
         is_blocking = bool(query.index or query.one("hash"))
         ends_s = failed_s + (query.wait_s if is_blocking else 0)
-        subject = _without(request.target, _MODE_PARAMETERS)
-        key = request.token or session.default_token(), subject
+        is_stale = _allows_stale(query)
         while True:
-            sent_s = time.monotonic()
+            sent_s, key = time.monotonic(), self._key_of(request)
+            fetch = partial(self._fetch, path, request, is_stale=is_stale)
+            response, failure = None, session.problem
             try:
-                response = await self._forward(path, request)
+                if (cached := self._find(path, key, query)) is None:
+                    response, is_usable = await fetch()
+                elif sent_s >= ends_s or _index_of(cached) > query.index > 0:
+                    response, is_usable = await self._lookups.promptly(key, fetch)
+                else:
+                    wait_s = (ends_s - sent_s) * (1 + 1 / JITTER)  # The node extends the wait.
+                    async with asyncio.timeout(wait_s + STALE_AFTER_S):
+                        response, is_usable = await fetch()
+                if is_usable:
+                    return response
+            except TimeoutError:
+                pass
             except Unavailable as error:
                 failure = error.message
                 if not isinstance(error, NotSent) and time.monotonic() - sent_s > RETRY_S:
                     failed_s = time.monotonic()  # The node was serving this query until now.
-            else:
-                self._remember(path, key, response, len(subject) + len(key[0]))
-                return response
 
-            may_hold, is_connected = self._may_hold(failed_s), session.tunnels is not None
             left_s, delay_s = ends_s - time.monotonic(), RETRY_S
-            if may_hold and is_connected:
-                pass  # Prefer the node, which will probably respond again in a moment.
-            elif (cached := self._find(path, key, query)) is None:
-                if not may_hold:
+            if (cached := self._find(path, self._key_of(request), query)) is None:
+                if response is not None:
+                    return response
+                if not self._may_hold(failed_s):
                     raise _unreachable(failure)
             elif left_s <= 0 or _index_of(cached) > query.index > 0:
                 return cached
-            elif not is_connected:
-                delay_s = left_s  # The cache cannot change, so the query blocks until its end.
+            else:
+                delay_s = min(left_s, POLL_S)
             await session.wait_for_change(delay_s)
             if is_blocking:
                 request = _with_wait(request, ends_s - time.monotonic())
+
+    async def refresh(self, entry: cache.Entry) -> None:
+        """Replace a cached response with the current one."""
+        stored = self._lookups.cache
+        token = "" if entry.uses_default_token else stored.tokens.get(entry.owner)
+        if token is None:
+            return
+        request = Request("GET", entry.request, token)
+        key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
+        response, is_usable = await self._fetch(_path_of(entry), request, is_stale=True)
+        if has_expired_token(response):
+            entry.stamp = stamp  # Another attempt would fail too.
+        elif is_usable and key != entry.key:
+            stored.drop(entry.key)  # The default token has been replaced.
+
+    def _key_of(self, request: Request) -> cache.Key:
+        token = request.token or self._session.default_token()
+        return sha256_of(token), _without(request.target, _MODE_PARAMETERS)
+
+    async def _fetch(
+        self, path: str, request: Request, *, is_stale: bool
+    ) -> tuple[BufferedResponse, bool]:
+        """Send a read, and cache the response. Return it, with False if the cache is preferable."""
+        session, lookups = self._session, self._lookups
+        key, changes, cluster = self._key_of(request), session.changes, session.cluster
+        response = await self._forward(path, request)
+        status = response.status_code
+        if status in (401, 403):
+            return response, self._honor_refusal(key, response, cluster)
+        if status not in (200, 404) or not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
+            return response, status < 500 and status != 429
+        # Keys can hold secrets, so they reach the disk only if their reader can use the cache.
+        is_saved = is_stale or path.startswith(_ALWAYS_CACHED)
+        counters = tuple(
+            counter_of(path.removeprefix(each))
+            for each in (*_SERVICE_LOOKUPS, "/v1/health/checks/")
+            if path.startswith(each)
+        )
+        entry = cache.Entry(
+            owner=key[0],
+            subject=key[1],
+            body=response.body,
+            status=status,
+            headers=response.headers,
+            cluster=cluster,
+            revision=_index_of(response),
+            request=key[1] if is_saved else b"",
+            uses_default_token=not request.token,
+            is_minor=not path.startswith(_LOOKUPS),
+            is_saved=is_saved,
+            counters=counters,
+            stamp=stamp_of(changes, counters),
+        )
+        is_stored = lookups.store(entry, None if entry.is_minor else _has_no_instance)
+        if request.token and lookups.cache.get(key) is not None:
+            lookups.cache.tokens[entry.owner] = request.token
+        return response, is_stored
+
+    def _honor_refusal(self, key: cache.Key, response: BufferedResponse, cluster: str) -> bool:
+        """Drop the entries that a token may no longer read. Return False if it keeps them."""
+        stored = self._lookups.cache
+        if has_expired_token(response):
+            stored.tokens.pop(key[0], None)
+            return False
+        if (entry := self._lookups.protected(key)) is not None and entry.cluster != cluster:
+            return False  # A backup lacks the newer tokens, and their holders need time to log in.
+        if response.body.startswith(UNKNOWN_ACL.encode()):
+            stored.revoke(key[0])
+        stored.drop(key)
+        return True
 
     async def _forward(self, path: str, request: Request) -> BufferedResponse:
         """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
@@ -212,27 +309,18 @@ class ConsulProxy:
             raise NotSent(session.problem)
         return await session.send(request)
 
-    def _remember(self, path: str, key: Hashable, response: BufferedResponse, size: int) -> None:
-        if not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
-            return
-        if response.status_code in (200, 404):
-            self._cache.put(key, response, size + len(response.body))
-        elif response.status_code in (401, 403):
-            self._cache.drop(key)
-
-    def _find(self, path: str, key: Hashable, query: ConsulQuery) -> BufferedResponse | None:
+    def _find(self, path: str, key: cache.Key, query: ConsulQuery) -> BufferedResponse | None:
         """Return the cached response with the headers of a stale read, if the query allows it."""
-        found = self._cache.find(key, self._session.outage_s)
-        if found is None or query.consistency == "consistent" or self._session.refusal:
+        entry = self._lookups.find(key)
+        if entry is None or query.consistency == "consistent":
             return None
-        response, age_s = found
-        allows_stale = query.consistency == "stale" or query.is_cached
+        headers = dict(entry.headers)
+        age_s = time.monotonic() - entry.fetched_s
+        age_s += int(headers.get(b"x-consul-lastcontact", 0)) / 1000
         if 0 <= query.max_stale_ms < age_s * 1000 or not (
-            allows_stale or path.startswith(_ALWAYS_CACHED)
+            _allows_stale(query) or path.startswith(_ALWAYS_CACHED)
         ):
             return None
-        headers = dict(response.headers)
-        age_s += int(headers.get(b"x-consul-lastcontact", 0)) / 1000
         headers |= {
             b"x-consul-knownleader": b"false",
             b"x-consul-lastcontact": b"%d" % math.ceil(age_s * 1000),
@@ -240,7 +328,7 @@ class ConsulProxy:
             b"x-cache": b"HIT",
             b"age": b"%d" % age_s,
         }
-        return BufferedResponse(response.status_code, list(headers.items()), response.body)
+        return BufferedResponse(entry.status, list(headers.items()), entry.body)
 
     def _may_hold(self, failed_s: float) -> bool:
         """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
@@ -297,6 +385,22 @@ class ConsulProxy:
             log.error("%s", message)
             if not is_applied:
                 raise ConsulError(500, message) from None
+
+
+def _allows_stale(query: ConsulQuery) -> bool:
+    return "stale" in query or "max_stale" in query or query.is_cached
+
+
+def _path_of(entry: cache.Entry) -> str:
+    return unquote(entry.subject.partition(b"?")[0].decode(errors="replace"))
+
+
+def _has_no_instance(entry: cache.Entry) -> bool:
+    """Return True if an entry is the lookup of a service, and all its instances are critical."""
+    if entry.status != 200 or not _path_of(entry).startswith(_SERVICE_LOOKUPS):
+        return False
+    instances = msgspec.json.decode(entry.body, type=list[_Instance])
+    return all(any(check.status == "critical" for check in each.checks) for each in instances)
 
 
 def _without(target: bytes, names: Collection[bytes]) -> bytes:

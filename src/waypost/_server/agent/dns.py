@@ -1,20 +1,25 @@
 """Serve DNS by forwarding each query to a node over the agent's native connection.
 
-The node answers as it would on its own DNS port. If it does not answer in time, the agent repeats
-the latest reply to the same question, which RFC 8767 calls serving stale data.
+The node answers as it would on its own DNS port. If it does not answer in time, the agent builds
+a reply from its copy of the latest answer, which RFC 8767 calls serving stale data. For an external
+name, it repeats the latest reply to the same query.
 """
 
 import asyncio
 import contextlib
 import time
+from functools import partial
 from typing import Final
 
 from msgspec import structs
 
 from waypost._client.rng import random
 from waypost._protocol import wire
-from waypost._server.agent.cache import Cache
+from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._server.agent.cache import DNS_OWNER, Entry, Key
+from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
 from waypost._server.agent.session import AgentSession
+from waypost._server.api.dns.answer_copy import decode_copy
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, may_forward_for
@@ -36,22 +41,22 @@ from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
 from waypost.errors import WaypostError
 
-STALE_AFTER_S: Final = 0.5
-"""How long to wait for the node if a cached reply exists. Some resolvers give up after 1 s."""
 TIMEOUT_S: Final = 4.5
-"""How long to wait for the node otherwise. It may try two upstream servers, and glibc waits 5 s."""
-CACHE_BYTES: Final = 2 << 20
-"""The size of the reply cache, which fits about 1,500 questions."""
+"""How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s."""
+_DIGEST: Final = b"digest"
+"""The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
 
 
 class DnsProxy:
     """The DNS server of an agent."""
 
-    def __init__(self, session: AgentSession, connection_tracker: ConnectionTracker) -> None:
+    def __init__(
+        self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
+    ) -> None:
         self._session = session
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
-        self._cache = Cache[bytes](CACHE_BYTES)
+        self._lookups = lookups
         self._servers: list[asyncio.Server] = []
         self._datagrams: list[Datagrams] = []
         self._connections: set[DnsConnection] = set()
@@ -104,13 +109,13 @@ class DnsProxy:
         over_tcp: bool = False,
     ) -> None:
         assert isinstance(question, Question)
-        if len(self._tasks) >= AT_ONCE_MAX:
-            send(_failure(data, question))
-            return
         if not may_forward_for(client[0]):
             # The node sees only the agent's address, so it would resolve any name for anybody.
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
+        if len(self._tasks) >= AT_ONCE_MAX:
+            send(self._cached_reply(data, question, over_tcp))
+            return
 
         async def answer() -> None:
             send(await self._reply(data, question, over_tcp))
@@ -120,23 +125,87 @@ class DnsProxy:
         task.add_done_callback(self._tasks.discard)
 
     async def _reply(self, data: bytes, question: Question, over_tcp: bool) -> bytes:
-        session, key = self._session, (question, over_tcp)
-        cached = None if session.refusal else self._cache.find(key, session.outage_s)
-        request = wire.encode(wire.AgentQuery(session.name, data, over_tcp))
+        cached = self._find(question, over_tcp)
+        fetch = partial(self._fetch, data, question, over_tcp, cached)
+        reply = None
         with contextlib.suppress(TimeoutError, WaypostError):
-            async with asyncio.timeout(STALE_AFTER_S if cached else TIMEOUT_S):
-                if session.connection is None and cached is None:
-                    await session.wait_for_change(STALE_AFTER_S)
-                if (connection := session.connection) is not None:
-                    reply = wire.decode_bytes(await connection.request(wire.AGENT_DNS, request))
-                    code = reply[3] & 0xF
-                    if code in (NOERROR, NXDOMAIN):
-                        self._cache.put(key, reply, len(data) + len(reply))
-                    if code != SERVFAIL:
-                        return reply
-        if cached is None:
-            return _failure(data, question)
-        return _as_reply_to(data, question, cached[0])
+            if cached is not None:
+                reply = await self._lookups.promptly(cached.key, fetch)
+            else:
+                async with asyncio.timeout(TIMEOUT_S):
+                    if self._session.connection is None:
+                        await self._session.wait_for_change(STALE_AFTER_S)
+                    reply = await fetch()
+        return reply or self._cached_reply(data, question, over_tcp)
+
+    async def refresh(self, entry: Entry) -> None:
+        """Replace a cached answer with the current one."""
+        question = read_query(entry.request)
+        assert isinstance(question, Question)
+        await self._fetch(entry.request, question, over_tcp=False, cached=None)
+
+    async def _fetch(
+        self, data: bytes, question: Question, over_tcp: bool, cached: Entry | None
+    ) -> bytes | None:
+        """Return the node's reply and cache its answer, or return None to use the cache."""
+        session, lookups = self._session, self._lookups
+        if (connection := session.connection) is None:
+            return None
+        changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
+        request = wire.encode(wire.AgentQuery(session.name, data, over_tcp, digest))
+        response = wire.decode_agent_reply(await connection.request(wire.AGENT_DNS, request))
+        code = response.reply[3] & 0xF
+        if code == SERVFAIL:
+            return None
+        of_copy, of_reply = _keys(question, over_tcp)
+        entry = Entry(
+            owner=DNS_OWNER,
+            subject=of_reply[1],
+            body=response.reply,
+            cluster=connection.welcome.cluster,
+            revision=response.revision,
+            is_minor=True,
+        )
+        if not response.digest:
+            lookups.cache.drop(of_copy)
+        if not (response.copy or (digest and digest == response.digest)):
+            if code in (NOERROR, NXDOMAIN):
+                lookups.store(entry)
+            else:
+                lookups.cache.drop(of_reply)
+            return response.reply
+        if cached is not None and not response.copy:
+            entry.body, entry.counters, entry.is_minor = (
+                cached.body,
+                cached.counters,
+                cached.is_minor,
+            )
+        else:
+            answer = decode_copy(response.copy).answer
+            entry.body, entry.is_minor = response.copy, not answer.items
+            entry.counters = tuple(set(map(counter_of, answer.services)))
+        entry.subject, entry.headers = of_copy[1], [(_DIGEST, response.digest)]
+        entry.request, entry.stamp = data, stamp_of(changes, entry.counters)
+        return response.reply if lookups.store(entry, lambda each: each.is_minor) else None
+
+    def _find(self, question: Question, over_tcp: bool) -> Entry | None:
+        of_copy, of_reply = _keys(question, over_tcp)
+        return self._lookups.find(of_copy) or self._lookups.find(of_reply)
+
+    def _cached_reply(self, data: bytes, question: Question, over_tcp: bool) -> bytes:
+        """Build a reply from the cache, or SERVFAIL if it has no answer."""
+        entry = self._find(question, over_tcp)
+        if entry is None:
+            return write_bad(data, Bad(SERVFAIL, question.end, question.has_edns))
+        if _DIGEST in dict(entry.headers):
+            return decode_copy(entry.body).reply_to(data, question, random, over_tcp=over_tcp)
+        return _as_reply_to(data, question, entry.body)
+
+
+def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
+    """Return the keys of a copied answer and of a reply. Only a reply depends on size and EDNS."""
+    subject = question.labels, question.kind, question.rr_class, question.wants_recursion
+    return (DNS_OWNER, wire.encode(subject)), (DNS_OWNER, wire.encode((question, over_tcp)))
 
 
 def _parse(data: bytes) -> bytes | Question | None:
@@ -150,7 +219,3 @@ def _as_reply_to(data: bytes, question: Question, reply: bytes) -> bytes:
     return (
         data[:2] + reply[2:QUESTION_AT] + data[QUESTION_AT : question.end] + reply[question.end :]
     )
-
-
-def _failure(data: bytes, question: Question) -> bytes:
-    return write_bad(data, Bad(SERVFAIL, question.end, question.has_edns))

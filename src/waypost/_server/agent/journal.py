@@ -71,6 +71,8 @@ class Entry(msgspec.Struct):
     is_pending: bool = True
     attempts: int = 0
     """The number of times that the request has failed with an error that may be temporary."""
+    expired_hash: bytes = b""
+    """The hash of a default token that had expired when the request was repeated."""
     arrived_s: float = msgspec.field(default_factory=time.monotonic)
     confirmed: int = 0
     """The position of the registry's confirmation in the journal's sequence of events."""
@@ -228,9 +230,14 @@ class Journal:
             del self._entries[entry.key]
             self._is_saved &= entry.kind == "status"
 
-    def pending(self) -> Iterator[Entry]:
-        """Yield the pending entries in order, including those that are added meanwhile."""
-        while batch := [each for each in self._entries.values() if each.is_pending]:
+    def pending(self, default_hash: bytes) -> Iterator[Entry]:
+        """Yield the pending entries in order, including those that are added meanwhile.
+
+        Skip the entries that wait for a successor of the default token with this hash.
+        """
+        while batch := [
+            e for e in self._entries.values() if e.is_pending and e.expired_hash != default_hash
+        ]:
             batch.sort(key=lambda each: get_args(Kind).index(each.kind))
             yield from (each for each in batch if self._entries.get(each.key) is each)
 

@@ -3,7 +3,7 @@
 The client library's ``Channel`` chooses the node and fails over. The agent is in one of these
 states:
 
-- *Disconnected*: no node responds, so reads come from the cache.
+- *Disconnected*: no node responds or the login has expired, so reads come from the cache.
 - *Connected*: a node responds and serves reads, but it may have no quorum.
 - *In sync*: the session is open and the registry has all registrations.
 """
@@ -11,24 +11,29 @@ states:
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import Final
 
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
+from waypost._client.login import UnreadableJwt
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
+from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost.errors import (
     Denied,
     Invalid,
     Rejected,
+    TokenExpired,
     Unauthenticated,
     Unavailable,
     WaypostError,
@@ -56,6 +61,16 @@ def is_outage(response: BufferedResponse) -> bool:
     )
 
 
+def has_expired_token(response: BufferedResponse) -> bool:
+    """Return True if a node rejected a request because its token has expired."""
+    return (ERROR_HEADER.encode(), TokenExpired.code.encode()) in response.headers
+
+
+def _unless_expired(error: WaypostError | None) -> WaypostError | None:
+    """Return None for a login that only needs a new token or JWT, and otherwise the error."""
+    return None if isinstance(error, TokenExpired | UnreadableJwt) else error
+
+
 class AgentSession:
     """The connection and session of one agent."""
 
@@ -73,7 +88,11 @@ class AgentSession:
         """The HTTP connections to the current node, or None while disconnected."""
         self.is_in_sync = False
         self.refusal: WaypostError | None = None
-        """The reason why the registry rejects this agent, if it does."""
+        """The reason why the registry rejects this agent, unless it is an expired login."""
+        self.synced_s = -math.inf
+        """The time at which the latest outage ended."""
+        self.changes = b""
+        """The node's latest summary of changes (see ``change_counters``)."""
         self.default_token = default_token
         self._why = "The agent has not reached the registry yet."
         self._lost_s = time.monotonic()
@@ -93,6 +112,17 @@ class AgentSession:
     def connection(self) -> Connection | None:
         """The native connection, or None while disconnected."""
         return self._channel.connection if self.tunnels is not None else None
+
+    @property
+    def cluster(self) -> str:
+        """The id of the registry, which a restore changes."""
+        return self._channel.cluster
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the registry has refused the agent's token or JWT, and not for its age."""
+        refusal = _unless_expired(self._channel.refusal) or self.refusal
+        return isinstance(refusal, Denied | Unauthenticated)
 
     @property
     def outage_s(self) -> float:
@@ -193,9 +223,9 @@ class AgentSession:
         """Send a report. Return the reason why it failed, or "" if it succeeded."""
         connection = self._channel.connection
         if connection is None:
-            self.refusal = self._channel.refusal
-            if self.refusal is not None:
-                return self.refusal.message
+            self.refusal = _unless_expired(self._channel.refusal)
+            if self._channel.refusal is not None:
+                return self._channel.refusal.message
             return self._channel.why_unreachable or self._why
         why = ""
         try:
@@ -204,7 +234,7 @@ class AgentSession:
         except TimeoutError:
             why = f"The node at {connection.address} did not confirm the agent's session in time."
         except (Denied, Invalid, Rejected, Unauthenticated) as error:
-            self.refusal, why = error, error.message
+            self.refusal, why = _unless_expired(error), error.message
         except WaypostError as error:
             why = error.message
         if connection is self._channel.connection:
@@ -223,23 +253,26 @@ class AgentSession:
             return  # The old node may not have the writes that were sent to the new one.
         state = wire.decode_agent_state(body)
         self._digest, self._listed_mark, self.refusal = state.digest, mark, None
+        self.changes = state.changes
         if state.entries is not None:
             self._listed = state.entries
             self._checks.update(state.entries.probed)
+            if self._checks.results():  # A restored registry can have outdated results.
+                self.report_soon()
         self._journal.reconcile(state.session, self._listed, mark)
         if self._replaying is None or self._replaying.done():
             self._replaying = asyncio.get_running_loop().create_task(self._replay())
 
     async def _replay(self) -> None:
         """Send the pending requests in order, and enter the state "in sync" if none is left."""
-        for entry in self._journal.pending():
+        for entry in self._journal.pending(sha256_of(self.default_token())):
             self.lose_sync("The agent is sending its registrations to the registry.")
             if not await self._repeat(entry):
                 break
             self.report_soon()
         else:
             if not self.is_in_sync and self.tunnels is not None:
-                self.is_in_sync = True
+                self.is_in_sync, self.synced_s = True, time.monotonic()
                 self._notify()
         try:
             await self._journal.save()
@@ -253,6 +286,7 @@ class AgentSession:
                 return False  # The next report lists a check that was just registered.
             self._journal.drop(entry)
             return True
+        default_hash = sha256_of(self.default_token())
         try:
             response = await self.send(entry.request)
         except Unavailable:
@@ -262,6 +296,9 @@ class AgentSession:
             return True
         if is_outage(response) or response.status_code == 429:
             return False
+        if has_expired_token(response) and not entry.request.token:
+            entry.expired_hash = default_hash
+            return False  # The next report skips this entry until the token is replaced.
         entry.attempts += 1
         if response.status_code >= 500 and entry.attempts < ATTEMPTS_MAX:
             return False

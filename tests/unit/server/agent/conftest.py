@@ -1,9 +1,12 @@
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from tests.support.node_fixtures import server  # noqa: F401
-from waypost._server.agent import consul, session
+from tests.support.nodes import LocalServer
+from tests.support.tcp import Relay, relay_to
+from waypost._server.agent import consul, lookups, session
 
 
 @pytest.fixture
@@ -11,10 +14,18 @@ def server_options() -> dict[str, Any]:
     return {"dns_port": 0}
 
 
+@pytest.fixture
+async def relay(server: LocalServer) -> AsyncIterator[Relay]:  # noqa: F811
+    async with relay_to(server.native_address) as relay:
+        yield relay
+
+
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REPORT_S", 0.1)
     monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
+    monkeypatch.setattr(lookups, "TICK_S", 0.02)
+    monkeypatch.setattr(lookups, "STALE_AFTER_S", 10)  # A busy machine must not look like a hang.
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import DropNode
 from waypost._protocol.health_checks import Check
-from waypost._protocol.wire import AgentQuery
+from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.agent import checks
 from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.checks import agent_sessions as agents
@@ -172,8 +172,8 @@ async def test_blocking_query_ends_when_its_client_leaves(server: LocalServer) -
 async def test_agent_is_no_open_resolver(
     server: LocalServer, client: str, may_recurse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def echo(_: AgentListeners, request: AgentQuery, sender: str) -> bytes:
-        return request.query
+    async def echo(_: AgentListeners, request: AgentQuery, sender: str) -> AgentReply:
+        return AgentReply(request.query)
 
     monkeypatch.setattr(AgentListeners, "answer_dns", echo)
     query, replies = dns.message.make_query("example.com", "A").to_wire(), asyncio.Queue[bytes]()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
-from tests.support.tcp import Relay, relay_to
+from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from waypost._server.agent import journal
 from waypost._server.agent.journal import FILE
@@ -17,12 +17,6 @@ from waypost._server.listeners import HttpListener
 from waypost.errors import CorruptData
 
 TTL = {"TTL": "10m"}
-
-
-@pytest.fixture
-async def relay(server: LocalServer) -> AsyncIterator[Relay]:
-    async with relay_to(server.native_address) as relay:
-        yield relay
 
 
 @pytest.fixture

@@ -32,6 +32,8 @@ from waypost.errors import (
 )
 
 PLAIN: Final = b"text/plain; charset=utf-8"
+UNKNOWN_ACL: Final = "ACL not found"
+"""The words with which Consul rejects a token that does not exist or has expired."""
 USE_AGENT: Final = "Run 'waypost agent' on the client's machine and connect to 127.0.0.1:8500"
 """The advice for a request that only an agent can serve correctly."""
 _STATUSES: Final[dict[type[WaypostError], int]] = {
@@ -91,9 +93,9 @@ def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
         case BodyTooLarge():  # OpenTofu looks for "too large", and Vault for "is too large".
             return "Request body is too large"
         case TokenExpired():  # Consul uses these words too, and clients then log in again.
-            return "ACL not found"
+            return UNKNOWN_ACL
         case Unauthenticated() if error.message == UNKNOWN_TOKEN:
-            return "ACL not found"
+            return UNKNOWN_ACL
         case Unauthenticated() | Denied():
             return "Permission denied"
         case Overloaded():

@@ -17,6 +17,7 @@ import bisect
 import itertools
 import math
 from collections.abc import Callable, Sequence
+from hashlib import blake2b
 from typing import Final
 
 import msgspec
@@ -98,8 +99,8 @@ class _CachedReply:
     """A cached reply, with the state needed to validate and reshuffle it."""
 
     __slots__ = (
-        "answer", "cumulative", "end", "good_until_s", "is_cheap", "limit", "mask", "orders",
-        "question", "rest", "revision", "revisions", "size", "turn",
+        "answer", "cumulative", "digest", "end", "good_until_s", "is_cheap", "limit", "mask",
+        "orders", "question", "rest", "revision", "revisions", "size", "turn",
     )  # fmt: skip
 
     def __init__(
@@ -107,6 +108,8 @@ class _CachedReply:
     ) -> None:
         self.question = question
         self.answer = answer
+        self.digest = b""
+        """The answer's digest, or b"" until an agent needs it."""
         self.rest = rest
         """The bytes of the query from the QTYPE field onward.
 
@@ -149,6 +152,8 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
 
     question: Question
     record: bytes
+    answer: ZoneAnswer
+    """The answer from which ``record`` was chosen."""
 
     @property
     def target(self) -> bytes:
@@ -175,7 +180,8 @@ class Replies:
         self._ours = zone.names.ends
         self._service_revision = known.service_revision
         self._random = random
-        self._recursion = RA if forwards else 0
+        self.recursion = RA if forwards else 0
+        """The RA flag of all replies."""
         self._forwards = forwards
         self._cache: tuple[dict[bytes, _CachedReply], dict[bytes, _CachedReply]] = ({}, {})
         self._cache_bytes = 0
@@ -197,6 +203,14 @@ class Replies:
         if data[cached.end - _TYPE_AND_CLASS :] != cached.rest:
             return self._build_reply(data, over_tcp)
         return self._next(data, cached)
+
+    def source_of(self, data: bytes, over_tcp: bool) -> tuple[ZoneAnswer, bytes] | None:
+        """Return the answer and its digest for a query that ``reply`` has just answered."""
+        cached = self._cache[over_tcp].get(data[2:].lower())
+        if cached is None:
+            return None
+        cached.digest = cached.digest or digest_of(cached.answer)
+        return cached.answer, cached.digest
 
     def forget(self) -> None:
         """Clear the cache."""
@@ -253,7 +267,7 @@ class Replies:
         if not answer.is_ours:
             return self._render(data, question, answer)
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
-            alias = Alias(question, put_in_order(answer.items, self._random)[0].record)
+            alias = Alias(question, put_in_order(answer.items, self._random)[0].record, answer)
             if question.wants_recursion and not alias.target.endswith(self._ours):
                 return alias
         limit = TCP_BYTES_MAX if over_tcp else question.payload
@@ -290,7 +304,7 @@ class Replies:
             sampled = sample_first(items, cached.cumulative, count, self._random)
         elif len(items) > 1:
             sampled = put_in_order(items, self._random)
-        made = self._fit(cached.question, cached.answer, sampled, cached.limit)
+        made = fit(cached.question, cached.answer, sampled, cached.limit, self.recursion)
         if len(cached.orders) < ORDERS:
             cached.orders.append(made)
         else:
@@ -300,43 +314,49 @@ class Replies:
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False
     ) -> bytes:
         limit = TCP_BYTES_MAX if over_tcp else question.payload
-        head, tail = self._fit(question, answer, answer.items, limit)
+        head, tail = fit(question, answer, answer.items, limit, self.recursion)
         return data[:2] + head + data[QUESTION_AT : question.end] + tail
 
-    def _fit(
-        self, question: Question, answer: ZoneAnswer, items: Sequence[DnsRecord], limit: int
-    ) -> tuple[bytes, bytes]:
-        """Encode as much of an answer as fits in a reply of ``limit`` bytes.
 
-        Return the header without the query id, and the bytes that follow the question section.
-        """
-        opt = write_opt(0) if question.has_edns else b""
-        room = limit - question.end - len(opt)
-        if answer.takes_one:
-            items = items[:1]
-        records: list[bytes] = []
-        for item in items:
-            room -= len(item.record)
-            if room < 0:
-                break
-            records.append(item.record)
-        flags = QR | question.flags & (RD | CD) | self._recursion | answer.code
-        if answer.is_ours:
-            flags |= AA
-        extras = dict[bytes, None]()
-        if answer.is_cut or len(records) < (1 if answer.takes_one else len(answer.items)):
-            flags |= TC
-        else:
-            for extra in (*answer.extras, *(item.extra for item in items)):
-                if extra and extra not in extras:
-                    room -= len(extra)
-                    if room < 0:
-                        break
-                    extras[extra] = None
-        authority = answer.authority if len(answer.authority) <= room else b""
-        counts = (1, len(records), bool(authority), len(extras) + bool(opt))
-        head = HEADER.pack(0, flags, *counts)[2:]
-        return head, b"".join([*records, authority, *extras, opt])
+def fit(
+    question: Question, answer: ZoneAnswer, items: Sequence[DnsRecord], limit: int, recursion: int
+) -> tuple[bytes, bytes]:
+    """Encode as much of an answer as fits in a reply of ``limit`` bytes.
+
+    Return the header without the query id, and the bytes that follow the question section.
+    """
+    opt = write_opt(0) if question.has_edns else b""
+    room = limit - question.end - len(opt)
+    if answer.takes_one:
+        items = items[:1]
+    records: list[bytes] = []
+    for item in items:
+        room -= len(item.record)
+        if room < 0:
+            break
+        records.append(item.record)
+    flags = QR | question.flags & (RD | CD) | recursion | answer.code
+    if answer.is_ours:
+        flags |= AA
+    extras = dict[bytes, None]()
+    if answer.is_cut or len(records) < (1 if answer.takes_one else len(answer.items)):
+        flags |= TC
+    else:
+        for extra in (*answer.extras, *(item.extra for item in items)):
+            if extra and extra not in extras:
+                room -= len(extra)
+                if room < 0:
+                    break
+                extras[extra] = None
+    authority = answer.authority if len(answer.authority) <= room else b""
+    counts = (1, len(records), bool(authority), len(extras) + bool(opt))
+    head = HEADER.pack(0, flags, *counts)[2:]
+    return head, b"".join([*records, authority, *extras, opt])
+
+
+def digest_of(answer: ZoneAnswer) -> bytes:
+    """Return a hash of an answer, by which a node recognizes an agent's copy."""
+    return blake2b(msgspec.msgpack.encode(answer), digest_size=16).digest()
 
 
 def put_in_order(items: Sequence[DnsRecord], random: Callable[[], float]) -> tuple[DnsRecord, ...]:

@@ -1,15 +1,19 @@
 """Listen for DNS queries over UDP and TCP on one port, and forward external names."""
 
 import asyncio
+import contextlib
 import errno
 import socket
 import time
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from waypost._client.rng import random
 from waypost._protocol.identities import DNS, AuthMode
-from waypost._protocol.wire import AgentQuery
+from waypost._protocol.wire import AgentQuery, AgentReply
+from waypost._server.api.dns.answer_copy import AnswerCopy
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
@@ -23,6 +27,8 @@ from waypost._server.api.dns.forwarder import (
     write_question,
 )
 from waypost._server.api.dns.message import (
+    NOERROR,
+    NXDOMAIN,
     PAYLOAD_MAX,
     REFUSED,
     SERVFAIL,
@@ -31,7 +37,7 @@ from waypost._server.api.dns.message import (
 )
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.names import read_host
-from waypost._server.api.dns.replies import Alias, Replies
+from waypost._server.api.dns.replies import Alias, Replies, digest_of, put_in_order
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
@@ -49,6 +55,10 @@ _BIND_ATTEMPTS: Final = 16
 
 Collisions are rare, so a few attempts are enough.
 """
+_TARGETS_MAX: Final = 8
+"""The number of CNAME targets in an agent's copy of an answer. Each costs an upstream query."""
+_TARGETS_S: Final = 0.3
+"""The timeout for those queries, which is shorter than the time that an agent waits."""
 
 
 class DnsServer:
@@ -209,17 +219,55 @@ class DnsServer:
         else:
             self._counts.ignored += 1
 
-    async def answer_agent(self, request: AgentQuery, sender: str) -> bytes:
-        """Return the reply to a query that an agent forwarded, or b"" if it should be ignored."""
-        data, over_tcp = request.query, request.over_tcp
-        reply = self._replies.reply(data, over_tcp)
+    async def answer_agent(self, request: AgentQuery, sender: str) -> AgentReply:
+        """Return the reply to an agent's query, and the complete answer if the agent lacks it.
+
+        The reply is empty if the query should be ignored.
+        """
+        data, over_tcp, revision = request.query, request.over_tcp, self._registry.node.revision
+        reply = about = self._replies.reply(data, over_tcp)
         if isinstance(reply, Question | Alias):
             replies = asyncio.Queue[bytes]()
             self._forward(data, reply, (sender,), replies.put_nowait, over_tcp=over_tcp)
             reply = await replies.get()
-        if reply:
-            (self._counts.by_tcp if over_tcp else self._counts.by_udp).count(reply)
-        return reply or b""
+        if not reply:
+            return AgentReply(b"")
+        (self._counts.by_tcp if over_tcp else self._counts.by_udp).count(reply)
+        if isinstance(about, Question) or reply[3] & 0xF not in (NOERROR, NXDOMAIN):
+            source = None
+        elif isinstance(about, Alias):
+            source = about.answer, digest_of(about.answer)
+        else:
+            source = self._replies.source_of(data, over_tcp)
+        if source is None:
+            return AgentReply(reply, revision)
+        answer, digest = source
+        if digest == request.digest:
+            return AgentReply(reply, revision, digest)
+        targets: dict[bytes, list[bytes]] = {}
+        if isinstance(about, Alias) and not (targets := await self._targets_of(about, sender)):
+            return AgentReply(reply, revision, digest)
+        copy = AnswerCopy(answer, self._replies.recursion, targets)
+        return AgentReply(reply, revision, digest, msgspec.msgpack.encode(copy))
+
+    async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
+        """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
+        forwarder, targets = self._forwarder, dict[bytes, list[bytes]]()
+
+        async def resolve(record: bytes) -> None:
+            if forwarder is None or forwarder.is_full or not may_forward_for(sender):
+                return
+            alias = Alias(chosen.question, record, chosen.answer)
+            query = write_question(alias.target, alias.question.kind)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TARGETS_S):
+                    reply = await forwarder.forward(query, len(query), over_tcp=False, whole=True)
+                    if reply is not None and not has_failed(reply):
+                        targets[record] = read_records(reply, len(query))
+
+        sample = put_in_order(chosen.answer.items, random)[:_TARGETS_MAX]
+        await asyncio.gather(*(resolve(each.record) for each in sample))
+        return targets
 
     def _forward(
         self,

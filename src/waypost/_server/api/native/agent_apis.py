@@ -3,7 +3,7 @@
 import asyncio
 from typing import Protocol
 
-from waypost._protocol.wire import AgentQuery
+from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 
 
@@ -14,6 +14,6 @@ class AgentApis(Protocol):
         """Return the protocol for an agent's HTTP connection."""
         ...
 
-    async def answer_dns(self, request: AgentQuery, sender: str) -> bytes:
+    async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:
         """Return the reply to the DNS query of the agent at the IP address ``sender``."""
         ...

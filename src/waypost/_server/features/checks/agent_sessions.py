@@ -6,13 +6,26 @@ end, as for any other node check. If many agents are silent, the instances only 
 ``ttl_checks``).
 """
 
+import secrets
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
 from waypost._protocol import wire
-from waypost._protocol.commands import Command, PutCheck, PutNode, ReportCheck
+from waypost._protocol.change_counters import COUNTERS, EPOCH_BYTES, counter_of
+from waypost._protocol.commands import (
+    AddCredential,
+    Command,
+    DropTrustRule,
+    PutCheck,
+    PutIdentity,
+    PutNode,
+    ReportCheck,
+    RevokeIdentity,
+    SetAccess,
+)
 from waypost._protocol.health_checks import (
     ALIVE,
     BY_AGENT,
@@ -25,12 +38,14 @@ from waypost._protocol.health_checks import (
     is_live_agent,
     validate_node,
 )
+from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
+from waypost.model import Revision, ServiceName
 
 SESSION_TTL_MS: Final = 6_000
 """The time without a report after which an agent's machine counts as dead.
@@ -41,6 +56,8 @@ REMOVE_AFTER_MS: Final = 72 * 3_600_000
 """How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
 RUN_AGENT: Final = "run the agent of"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
+_REVOKING: Final = (AddCredential, DropTrustRule, PutIdentity, RevokeIdentity, SetAccess)
+"""The commands that can end a token's access to data that an agent has cached."""
 
 
 class ForwardingAgent(msgspec.Struct, frozen=True):
@@ -65,6 +82,30 @@ class AgentOperations:
         self._registry = registry
         self._node = registry.node
         self._checks = checks
+        self._changes = bytearray()
+        """The summary of changes. It slows writes, so it is empty until an agent reports."""
+
+    def _summarize_changes(self) -> bytes:
+        if not self._changes:
+            self._changes += secrets.token_bytes(EPOCH_BYTES) + bytes(COUNTERS)
+            self._node.observers.on_services_changed.append(self._count)
+            self._node.observers.on_applied.append(self._applied)
+            self._registry.unfiltered.on_site_change(self._count)
+        return bytes(self._changes)
+
+    def _count(self, services: Iterable[ServiceName]) -> None:
+        for counter in set(map(counter_of, services)):
+            self._changes[counter] = (self._changes[counter] + 1) % 256
+
+    def _applied(self, _: Revision, applied: Applied) -> None:
+        if applied.rechecked:
+            self._count(applied.rechecked)
+        if applied.has_new_access and any(
+            isinstance(each, _REVOKING)
+            for _, commands, _ in applied.attributed
+            for each in commands
+        ):
+            self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
     async def report(self, report: wire.AgentReport) -> wire.AgentState:
         """Store an agent's results, renew its session, and return the entries of its machine."""
@@ -88,7 +129,10 @@ class AgentOperations:
         entries = await self._entries(report.name)
         digest = blake2b(wire.encode(entries), digest_size=16).digest()
         return wire.AgentState(
-            f"{node.cluster}:{entry.revision}", digest, None if digest == report.digest else entries
+            f"{node.cluster}:{entry.revision}",
+            digest,
+            None if digest == report.digest else entries,
+            self._summarize_changes(),
         )
 
     def _require_free_name(self, report: wire.AgentReport) -> CheckState | None:

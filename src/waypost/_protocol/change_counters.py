@@ -1,0 +1,29 @@
+"""A fixed-size summary of a node's changes, from which an agent finds its outdated cache entries.
+
+The summary is a random epoch, followed by one-byte counters. Each service name maps to a counter,
+which increases when the service changes. The node therefore needs no state per agent, and reveals
+no service names. Services that share a counter only cause each other unnecessary refreshes.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+from zlib import crc32
+
+EPOCH_BYTES: Final = 8
+"""The size of the epoch, which differs between nodes and changes if access may have been lost."""
+COUNTERS: Final = 512
+"""The number of counters. They fit in one packet, and few of an agent's services share one."""
+
+
+def counter_of(name: str) -> int:
+    """Return the position of a service's counter in the summary.
+
+    The position ignores namespaces and sites, so ``team/orders`` and ``orders.team.b`` share it.
+    """
+    label = name.rpartition("/")[2].partition(".")[0].lower()
+    return EPOCH_BYTES + crc32(label.encode(errors="replace")) % COUNTERS
+
+
+def stamp_of(summary: bytes, counters: Iterable[int]) -> bytes:
+    """Return the part of a summary that changes with some services, or b"" without a summary."""
+    return summary and summary[:EPOCH_BYTES] + bytes(map(summary.__getitem__, counters))

@@ -1,0 +1,60 @@
+"""Tests for the bounds and the file of an agent's cache."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from waypost._server.agent import cache
+from waypost._server.agent.cache import FILE, Cache, Entry
+
+
+def entry(owner: bytes, subject: bytes, **fields: Any) -> Entry:
+    return Entry(owner=owner, subject=subject, body=b"[]", cluster="c", revision=1, **fields)
+
+
+def test_flood_displaces_only_its_own_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    stored = Cache(None)
+    stored.put(entry(b"modest", b"web"))
+    stored.put(entry(b"greedy", b"web"))
+    for number in range(100):
+        stored.put(entry(b"greedy", b"%d" % number, is_minor=True))
+
+    assert sum(each.size for each in stored) <= 10_000
+    assert [each.owner for each in stored if each.subject == b"web"] == [b"modest", b"greedy"]
+
+
+def test_token_is_forgotten_with_its_last_entry() -> None:
+    stored = Cache(None)
+    stored.put(entry(b"owner", b"web"))
+    stored.tokens[b"owner"] = "secret"
+
+    stored.drop((b"owner", b"web"))
+    assert not stored.tokens
+
+
+async def test_damaged_file_is_ignored(tmp_path: Path) -> None:
+    stored, file = Cache(tmp_path), tmp_path / FILE
+    stored.put(entry(b"owner", b"web"))
+    await stored.save()
+    whole = file.read_bytes()
+    (tmp_path / f"{FILE}.0123abcd").write_bytes(whole[:9])
+
+    assert [each.key for each in Cache(tmp_path)] == [(b"owner", b"web")]
+    assert list(tmp_path.iterdir()) == [file]
+    for damaged in (b"", whole[:-1], whole.replace(b"web", b"wex")):
+        file.write_bytes(damaged)
+        assert not list(Cache(tmp_path))
+
+
+async def test_failed_save_is_repeated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    stored = Cache(tmp_path / "data")
+    (tmp_path / "data").touch()
+    stored.put(entry(b"owner", b"web"))
+    await stored.save()
+    assert "cannot save its cache" in caplog.text
+
+    (tmp_path / "data").unlink()
+    await stored.save(is_last=True)
+    assert len(list(Cache(tmp_path / "data"))) == 1

@@ -1,0 +1,164 @@
+"""Test that an agent's cache survives an expired login, but not a revocation."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.agents import RunningAgent, running
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import administer, allow, bearer, connection_string_for
+from tests.support.tcp import Relay
+from tests.support.waiting import wait_until
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.agent import app
+from waypost._server.agent.cache import FILE, Cache
+from waypost.errors import Unauthenticated
+
+pytestmark = pytest.mark.usefixtures("no_hold")
+
+HOST = "127.0.0.2"
+PATH = "health/service/web"
+LIFETIME_MS = 3_600_000
+TOKEN = "0123456789abcdef" * 4
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    async with running_server(secured_config(tmp_path / "node"), dns_port=0) as server:
+        body, headers = {"Name": "web", "Address": HOST}, bearer(await allow(server, "web"))
+        await server.request("/v1/agent/service/register", method="PUT", json=body, headers=headers)
+        yield server
+
+
+def through(relay: Relay, server: LocalServer, token: str) -> str:
+    return connection_string_for(server, token).replace(server.native_address, relay.address)
+
+
+async def allow_briefly(server: LocalServer, name: str, grants: Grants) -> None:
+    await administer(server, "allow", name, grants, sha256_of(TOKEN), LIFETIME_MS)
+
+
+async def expire(server: LocalServer) -> None:
+    node = server.node
+    now_ns = node.clock()
+    node.writes.cluster_clock.follow(node.writes.cluster_ms(now_ns) + LIFETIME_MS, now_ns)
+    await wait_until(lambda: node.catalog.identities.by_expired_hash, "the token expires")
+
+
+async def look_up(agent: RunningAgent, token: str) -> None:
+    assert HOST in (await agent.get(PATH, token=token)).text
+    assert await agent.lookup("web.service.consul") == [HOST]
+
+
+async def test_agent_serves_after_its_token_expires_until_it_is_revoked(
+    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await allow_briefly(server, "m1", Grants(agent=("m1",)))
+    own, token = connection_string_for(server, TOKEN), await allow(server, "shop")
+    async with running(own, data_dir=tmp_path) as agent:
+        await agent.wait_for_sync()
+        await look_up(agent, token)
+        await expire(server)
+        await wait_until(lambda: "expired" in agent.agent.session.problem, "the agent is refused")
+        await look_up(agent, token)
+
+    monkeypatch.setattr(app, "HOLD_S", 0)
+    async with running(own, data_dir=tmp_path) as agent:
+        await wait_until(lambda: "expired" in agent.agent.session.problem, "it is refused again")
+        await look_up(agent, token)
+        await administer(server, "revoke", "m1")
+        await wait_until(
+            lambda: HOST.encode() not in (tmp_path / FILE).read_bytes(), "the saved cache is empty"
+        )
+        await agent.get(PATH, 500, token)
+        assert await agent.lookup("web.service.consul") == "SERVFAIL"
+
+
+async def test_revoked_agent_deletes_its_cache_when_it_starts(
+    server: LocalServer, tmp_path: Path
+) -> None:
+    own = connection_string_for(server, await allow(server, "m1", agent=("m1",)))
+    async with running(own, data_dir=tmp_path) as agent:
+        await agent.lookup("web.service.consul")
+    await administer(server, "revoke", "m1")
+
+    with pytest.raises(Unauthenticated):
+        async with running(own, data_dir=tmp_path):
+            pass
+    assert not list(Cache(tmp_path))
+
+
+async def test_agent_starts_without_a_readable_jwt(
+    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token, file = await allow(server, "m1", agent=("m1",)), tmp_path / "jwt"
+    async with running(connection_string_for(server, token), data_dir=tmp_path) as agent:
+        await look_up(agent, token)
+
+    monkeypatch.setattr(app, "HOLD_S", 0)
+    async with running(connection_string_for(server, f"jwt:{file}"), data_dir=tmp_path) as agent:
+        await wait_until(lambda: "cannot be read" in agent.agent.session.problem, "a login fails")
+        await look_up(agent, token)
+        file.touch()
+        await wait_until(lambda: "not a JWT" in agent.agent.session.problem, "another one fails")
+        await look_up(agent, token)
+
+
+async def test_expired_client_token_reads_only_its_own_cached_responses(
+    server: LocalServer,
+) -> None:
+    await allow_briefly(server, "shop", Grants(resolve=("*",)))
+    other = await allow(server, "m1", agent=("m1",))
+    async with running(connection_string_for(server, other)) as agent:
+        await look_up(agent, TOKEN)
+        await agent.get("catalog/services", token=other)
+        await expire(server)
+
+        await look_up(agent, TOKEN)
+        for path in ("catalog/services", f"{PATH}?consistent"):
+            assert "expired" in (await agent.get(path, 403, TOKEN)).text
+        await administer(server, "revoke", "shop")
+        await agent.get(PATH, 403, TOKEN)
+
+
+async def test_revoked_client_token_loses_its_entries_without_a_request(
+    server: LocalServer, relay: Relay
+) -> None:
+    token, other = await allow(server, "shop"), await allow(server, "m1", agent=("m1",))
+    async with running(through(relay, server, other)) as agent:
+        for each in (token, other):
+            await look_up(agent, each)
+        await administer(server, "revoke", "shop")
+        cache = agent.agent._lookups.cache
+        await wait_until(lambda: sha256_of(token) not in cache.tokens, "the agent notices")
+        relay.cut()
+
+        await agent.get(PATH, 500, token)
+        await look_up(agent, other)
+
+
+async def test_new_default_token_takes_over_lookups_and_pending_registrations(
+    server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "REFRESH_S", 0.02)
+    await allow_briefly(server, "apps", Grants(("db",), ("*",)))
+    (file := tmp_path / "default").write_text(TOKEN)
+    own, successor = await allow(server, "m1", agent=("m1",)), await allow(server, "db")
+    async with running(through(relay, server, own), default_token_file=file) as agent:
+        await look_up(agent, "")
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        await agent.register("db")
+        await expire(server)
+        relay.switch(server.native_address)
+        await agent.wait_for_sync()
+
+        file.write_text(successor)
+        await wait_until(lambda: server.node.catalog.service("db"), "the service is registered")
+        owner, cache = sha256_of(successor), agent.agent._lookups.cache
+        await wait_until(
+            lambda: any(each.owner == owner for each in cache), "the lookup is repeated"
+        )
+        relay.cut()
+        await look_up(agent, "")
