@@ -45,6 +45,17 @@ def test_mistyped_version_or_service_causes_a_warning(
     assert "has no instances. Did you mean 'payments'?" in service.err
 
 
+def test_warning_names_the_version_that_receives_the_calls(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    for port, version in enumerate(("rolled-back", "unlisted"), 1):
+        registry.register("stock", port=port, version=version)
+
+    result = cli.run("split", "stock", "gone=100", "rolled-back=0", server=server)
+
+    assert "Calls go to version 'unlisted' until" in result.err
+
+
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [

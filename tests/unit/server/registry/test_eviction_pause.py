@@ -15,8 +15,10 @@ from waypost._protocol.commands import (
     OpenLockSession,
     Register,
     SetHealth,
+    SetRouting,
     decode_part,
 )
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
@@ -95,12 +97,16 @@ class Cluster:
             node.applied(applied)
         return applied.outcomes[0][0]
 
-    def provide(self, service: str, count: int, owner: str = "", on: str = "abc") -> list[Provider]:
+    def provide(
+        self, service: str, count: int, owner: str = "", on: str = "abc", version: str = ""
+    ) -> list[Provider]:
         providers = []
         for _ in range(count):
             self._providers += 1
             name, node = f"p{self._providers}", on[self._providers % len(on)]
-            register = Register(Instance(service, name, "127.0.0.1", self._providers), name)
+            register = Register(
+                Instance(service, name, "127.0.0.1", self._providers, version=version), name
+            )
             attachment = self.write(Attach(name, node, 9_000, 2_000), register)
             self.catalog.owners.put((service, name), Share(owner, 1))
             providers.append(provider := Provider(self, name, node))
@@ -424,3 +430,69 @@ def test_silent_providers_are_kept_if_a_firewall_has_rejected_every_test() -> No
     cluster.run(30)
 
     assert cluster.usable("orders") == 3
+
+
+def with_versions(shares: dict[str, float], **counts: int) -> tuple[Cluster, list[Provider]]:
+    """Return a cluster with a split, and the providers in the order of ``counts``."""
+    cluster, providers = Cluster(), list[Provider]()
+    cluster.write(SetRouting("orders", RoutingRule(shares)))
+    for version, count in counts.items():
+        providers += cluster.provide("orders", count, version=version)
+    return cluster, providers
+
+
+@pytest.mark.parametrize("shares", [{"old": 95, "new": 5}, {"old": 100, "new": 0}, {"old": 100}])
+def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(
+    shares: dict[str, float],
+) -> None:
+    cluster, providers = with_versions(shares, old=1, new=1)
+    silence(providers[:1])
+
+    cluster.run(PAUSE_S)
+    assert [each.suspect for each in cluster.catalog.records("orders")] == [True, False]
+    assert "last instances of a version" in cluster.nodes["a"].pause.problems()[0].message
+    cluster.run(15)
+    assert cluster.registered("orders") == 1
+
+
+@pytest.mark.parametrize("silent", [0, 2], ids=["one of two", "canary"])
+def test_replaceable_instance_is_evicted_on_time(silent: int) -> None:
+    cluster, providers = with_versions({"old": 95, "new": 5}, old=2, new=1, unlisted=1)
+    silence([providers[silent]])
+
+    cluster.run(10)
+
+    assert cluster.registered("orders") == 3
+
+
+def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
+    cluster, providers = with_versions({"old": 95, "new": 5}, old=1, new=1)
+    silence(providers[:1])
+    cluster.run(20)
+
+    cluster.provide("orders", 1, version="old")
+    cluster.run(3)
+
+    assert (cluster.registered("orders"), cluster.paused) == (2, {0})
+
+
+def test_silent_share_counts_per_version() -> None:
+    cluster, providers = with_versions({"old": 50, "new": 50}, old=3, new=9)
+    silence(providers[:3])
+
+    cluster.run(30)
+
+    assert cluster.paused == {3}
+
+
+@pytest.mark.parametrize(("port", "registered"), [("open", 2), ("unknown", 2), ("closed", 1)])
+def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
+    port: PortState, registered: int
+) -> None:
+    cluster, providers = with_versions({"old": 95, "new": 5}, old=1, new=1)
+    cluster.test_ports(port)
+    providers[0].close()
+
+    cluster.run(30)
+
+    assert cluster.registered("orders") == registered

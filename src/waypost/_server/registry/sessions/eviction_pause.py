@@ -16,6 +16,10 @@ Eviction of a silent provider is paused if both of these conditions hold:
 
 Neither condition is needed if the provider's token has expired (see ``expired_logins``).
 
+Under a split, the share of silent instances also counts per version. A version's last instances are
+kept without either condition if a smaller share would get their calls (see ``silent_versions``).
+That does not apply to an agent, because a single dead machine must lose its services on time.
+
 The pause ends ``PAUSE_NS`` after the provider's lease at the latest. The rate limit in
 ``catalog.eviction`` applies afterward. Lock sessions have no instances, so they are never kept.
 
@@ -53,7 +57,15 @@ from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.expired_logins import ExpiredLogins
-from waypost.model import InstanceId, InstanceKey, ServiceName, SessionId, is_pickable
+from waypost._server.registry.sessions.silent_versions import SilentVersions, silent_versions
+from waypost.model import (
+    InstanceId,
+    InstanceKey,
+    ServiceName,
+    SessionId,
+    is_pickable,
+    is_resolvable,
+)
 
 TOGETHER_MIN: Final = 3
 """The number of providers that must fall silent together to start a pause.
@@ -140,6 +152,8 @@ class EvictionPause:
         """The time until which each agent that was silent may still deliver renewals."""
         self._all_silent: set[ServiceName] = set()
         """The services that had no responsive instance when last examined, within this second."""
+        self._versions: dict[ServiceName, tuple[int | None, SilentVersions]] = {}
+        """The cached results of ``_versions_of``, by the revision of the service."""
         self._reports: list[ReportSilence] = []
         self._evicted: deque[_Silence] = deque(maxlen=TOGETHER_MIN - 1)
         """The silences that most recently ended with an eviction."""
@@ -153,12 +167,21 @@ class EvictionPause:
             return []
         kept = [each for each in self._silences.values() if each.is_kept]
         left_s = max(0, max(each.limit_ns for each in kept) - self._clock()) // _SECOND_NS
-        cause = (
-            "the tokens of providers have expired. Repair their issuer, or give them new tokens."
-            if any(map(self._has_expired_login, kept))
-            else "many providers fell silent together. Check the network between the providers and "
-            "the registry."
-        )
+        if any(map(self._has_expired_login, kept)):
+            cause = (
+                "the tokens of providers have expired. Repair their issuer, or give them new "
+                "tokens."
+            )
+        elif all(map(self._is_irreplaceable, kept)):
+            cause = (
+                "they are the last instances of a version with a share. Check their route to the "
+                "registry, or deregister them if they are down."
+            )
+        else:
+            cause = (
+                "many providers fell silent together. Check the network between the providers and "
+                "the registry."
+            )
         message = (
             f"Eviction is paused for {self.instances_kept} instances for at most {left_s} more "
             f"seconds, because {cause}"
@@ -210,7 +233,7 @@ class EvictionPause:
         together = TOGETHER_MIN if is_paused else self._count_together(silence)
         silence.is_waiting = together < TOGETHER_MIN
         until_ns = silence.keep_until_ns
-        if self.logins.are_revoked(silence.owner):
+        if is_revoked := self.logins.are_revoked(silence.owner):
             until_ns = 0
         elif self._has_expired_login(silence):
             until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
@@ -219,6 +242,8 @@ class EvictionPause:
                 until_ns = max(until_ns, _all_reported_ns(silence, interval_ns))
             else:
                 until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
+        if now_ns >= until_ns and not is_revoked and self._is_irreplaceable(silence):
+            until_ns = silence.limit_ns
         is_kept = bool(instances) and now_ns < min(until_ns, silence.limit_ns)
         if is_kept != silence.is_kept:
             self._report(silence, "kept" if is_kept else "overdue")
@@ -227,9 +252,10 @@ class EvictionPause:
     def may_keep(self, subject: Subject) -> bool:
         """Return True if a silent subject would be kept, should one more provider fall silent."""
         silence = self._silences.get(subject)
-        return (
-            silence is not None
-            and self._count_together(silence) >= TOGETHER_MIN - 1
+        if silence is None:
+            return False
+        return self._is_irreplaceable(silence) or (
+            self._count_together(silence) >= TOGETHER_MIN - 1
             and any(map(self._exceeds_silent_share, {service for service, _ in silence.instances}))
         )
 
@@ -350,7 +376,31 @@ class EvictionPause:
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
-        return 100 * len(self._by_service[service]) > EVICTIONS_PERCENT * size
+        if 100 * len(self._by_service[service]) > EVICTIONS_PERCENT * size:
+            return True
+        return self._versions_of(service).exceeds_share
+
+    def _is_irreplaceable(self, silence: _Silence) -> bool:
+        """Return True if a provider's eviction would move calls to a smaller share."""
+        catalog = self._catalog()
+        for service, instance_id in (
+            () if _machine_of(silence.report.subject) else silence.instances
+        ):
+            versions = self._versions_of(service).irreplaceable
+            record = (catalog.service(service) or {}).get(instance_id) if versions else None
+            if record and is_resolvable(record) and record.instance.version in versions:
+                return True
+        return False
+
+    def _versions_of(self, service: ServiceName) -> SilentVersions:
+        catalog = self._catalog()
+        if (rule := catalog.routing(service)) is None:
+            return SilentVersions()
+        revision, known = catalog.service_revision(service), self._versions.get(service)
+        if known is None or known[0] != revision:
+            versions = silent_versions(rule, catalog.records(service), self._by_service[service])
+            known = self._versions[service] = revision, versions
+        return known[1]
 
     def _is_all_silent(self, service: ServiceName) -> bool:
         silent = self._by_service.get(service, ())
@@ -428,6 +478,7 @@ class EvictionPause:
             del self._by_second[second]
         for service, instance_id in silence.instances:
             _add(self._by_service, service, instance_id, sign)
+            self._versions.pop(service, None)
         self.instances_kept += sign * silence.is_kept * len(silence.instances)
 
     def _report(self, silence: _Silence, stage: SilenceStage) -> None:

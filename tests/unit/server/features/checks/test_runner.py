@@ -15,8 +15,9 @@ import pytest
 
 from tests.support.virtual_time import now_ns, now_s, on_virtual_time
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Command, OpenLockSession, PutCheck
+from waypost._protocol.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check, CheckState
+from waypost._protocol.routing import RoutingRule
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.http_probe import HttpResponseReader
@@ -274,6 +275,21 @@ async def test_silent_ttl_checks_expire_if_another_instance_is_usable(
 
     for name in names:
         await harness.wait_for_health("critical", name)
+
+
+async def test_ttl_check_of_the_last_stable_instance_stays_passing(harness: RunnerHarness) -> None:
+    await harness.registry.write([SetRouting("orders", RoutingRule({"old": 95, "new": 5}))])
+    for version in ("old", "new"):
+        await harness.register(version, version=version)
+    await harness.registry.write(
+        [PutCheck("orders", "old", "", Check("ttl", ttl_ms=100), "passing")]
+    )
+
+    await wait_until(lambda: harness.node.eviction_pause.instances_kept, "the instance is kept")
+    assert harness.record("old").health == "passing"
+
+    await harness.register("replacement", version="old")
+    await harness.wait_for_health("critical", "old")
 
 
 async def test_eviction_pause_learns_how_often_a_ttl_check_is_renewed(
