@@ -35,6 +35,7 @@ from waypost._client.service_cache import (
     ServiceCache,
     as_of_ms_of,
     is_older,
+    outranks_backup,
     site_ages_ms,
 )
 from waypost._client.thread import ClientLoop, on_client_loop
@@ -42,7 +43,7 @@ from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import HOLD_MAX_S
+from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source, is_resolvable
 
@@ -323,6 +324,10 @@ class LiveView:
                 if snapshot.revision < self.view.resume_at(cluster):
                     self._wait_for_node()
                     return
+                is_restored = not self.is_known and any(map(is_unconfirmed, parts))
+                if is_restored and outranks_backup(self.cached(), cluster, parts):
+                    self._recall()
+                    self._cached_revision = 0
                 reported = self.view.replace(cluster, snapshot.revision, parts)
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
@@ -490,12 +495,19 @@ class LiveView:
         self.last_resort.stop()
         # Don't let the names of services that are gone push useful entries out of the cache.
         is_useful = self.view.records or self._views.cache.remembers(self.service)
-        if is_useful and self.service and self.view.source == "follower":
+        if is_useful and self._is_cacheable:
             self._views.cache.remember(self._known())
         self._unwatch()
 
+    @property
+    def _is_cacheable(self) -> bool:
+        # Other processes need the entry from before a restore for as long as this view does.
+        view = self.view
+        is_holding = bool(view.held) and view.awaits_providers
+        return bool(self.service) and view.source == "follower" and not is_holding
+
     def _save(self, now: float) -> None:
-        if self.view.source != "follower" or not self.service:
+        if not self._is_cacheable:
             return
         if not self._saved_at or now - self._saved_at > REFRESH_S:
             self._saved_at = now

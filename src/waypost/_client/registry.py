@@ -31,7 +31,13 @@ from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.service import LiveService, Service
-from waypost._client.service_cache import STALE_MS, CachedService, is_older, site_ages_ms
+from waypost._client.service_cache import (
+    STALE_MS,
+    CachedService,
+    is_older,
+    outranks_backup,
+    site_ages_ms,
+)
 from waypost._client.thread import (
     client_loop_of,
     on_client_loop,
@@ -610,9 +616,11 @@ class Registry:
             if is_behind and (result := self._recall(service, query)) is not None:
                 return result
         if resolved.records and not wants_fresh and all(map(is_awaited, resolved.records)):
-            # An entry from the disk may be even older than the backup.
-            own = self._recall(service, query)
-            if own and own.source != "disk" and not all(map(is_awaited, own.records)):
+            is_better = live_view or outranks_backup(
+                self._cached(service), cluster, resolved.records
+            )
+            own = self._recall(service, query) if is_better else None
+            if own and not all(map(is_awaited, own.records)):
                 return own
         self._channel.saw(revision)
         if query.is_plain and live_view is None:

@@ -27,7 +27,17 @@ import msgspec
 
 from waypost._client.os_threads import run_in_thread
 from waypost._protocol.routing import RoutingRule
-from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source, resolvable
+from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost.model import (
+    AS_OF_KEY,
+    Instance,
+    Record,
+    Revision,
+    ServiceName,
+    Source,
+    is_resolvable,
+    resolvable,
+)
 
 log = logging.getLogger("waypost.client")
 
@@ -114,6 +124,17 @@ def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedServic
     # An entry from the future must not block all updates after the clock was set back.
     limit_ms = than.as_of_ms if than.as_of_ms <= now_ms + 1 else now_ms - STALE_MS
     return bool(than.cluster) and as_of_ms < limit_ms
+
+
+def outranks_backup(known: CachedService | None, cluster: str, records: Iterable[Record]) -> bool:
+    """Return True if a restored registry has no confirmed instance, and an entry knows better.
+
+    The entry must be from before the restore, but recent enough to know the backup's instances.
+    """
+    if known is None or known.cluster == cluster or not any(map(is_resolvable, known.records)):
+        return False
+    usable = list(filter(is_resolvable, records))
+    return bool(usable) and all(is_unconfirmed(r) and r.since_ms <= known.as_of_ms for r in usable)
 
 
 def as_of_ms_of(record: Record, current_at_ms: int) -> int:

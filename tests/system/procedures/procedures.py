@@ -459,7 +459,7 @@ def restart_nodes_in_turn(m: GuideMachines) -> None:
 @procedure("upkeep", "Restore")
 def restore_with_the_usual_commands(m: GuideMachines) -> None:
     save, *_ = commands("Back up")
-    _, members, services = commands("Restore")
+    _, members, services, splits = commands("Restore")
     m.run("b", save)
     m.lose(*"abc")
     restore_first_node(m)
@@ -468,6 +468,7 @@ def restore_with_the_usual_commands(m: GuideMachines) -> None:
     m.require_intact()
     m.run("b", members)
     assert "orders" in m.run("c", services).out
+    m.run("a", splits)
     assert "The other nodes join" in m.log("a")
     assert "--cluster lists" not in m.log("b") + m.log("c")
 

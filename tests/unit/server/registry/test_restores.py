@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import dns.rcode
 import pytest
 
+import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.sites import SiteNetwork, dig, ids
 from tests.support.tcp import tcp_server
@@ -246,6 +248,27 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     await wait_until(
         lambda: ids(service.records) == ids(copy.records("orders")) == ["2"], "the holds end"
     )
+
+
+async def test_new_consumers_prefer_their_disk_cache_to_the_backup(
+    server: LocalServer, network: SiteNetwork
+) -> None:
+    await lease(server, 1)
+    backup = (await server.request("/api/v1/snapshot")).content
+    await server.registry.deregister("orders", "1")
+    await lease(server, 2)
+    relay = await network.relay(server)
+    connect = partial(waypost.connect, relay.address, cache_dir=network.folder / "cache")
+    async with connect() as client:
+        await watched(client, "orders")
+
+    relay.switch((await restored(network, backup)).native_address)
+
+    for _ in range(2):  # The first process must not replace the cache.
+        async with connect() as client:
+            assert ids((await client.resolve("orders")).records) == ["2"]
+            service = await watched(client, "orders")
+            assert (ids(service.records), set(picks(service))) == (["1", "2"], {"2"})
 
 
 async def test_recovery_pauses_rollouts_and_marks_instances_once(tmp_path: Path) -> None:
