@@ -375,6 +375,7 @@ class SiteLink:
         is_first, self.cluster = not site.cluster, cluster
         if not is_first and cluster != site.cluster:
             self._held_since_s = time.monotonic()
+        self._held = {}  # The snapshot decides again which updates are due.
         delayed = self._held if self._is_holding() else updates
         async for name, service in cooperatively(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():

@@ -41,4 +41,4 @@ async def test_agent_keeps_its_answers_and_confirms_its_instances(
             relay.switch(after.native_address)
 
             await wait_until(lambda: not next(catalog.records("own")).suspect, "the confirmation")
-            assert await agent.lookup("orders.service.consul") == ["127.0.0.2"]
+            assert await lookups() == (["new"], ["127.0.0.2"])

@@ -250,6 +250,30 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     )
 
 
+async def test_link_does_not_bring_back_an_instance_that_left_while_it_was_down(
+    server: LocalServer, network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(site_link, "HOLD_S", 0.0)
+    monkeypatch.setattr(site_link, "POLL_INTERVAL_S", 0.02)
+    await lease(server, 1)
+    relay = await network.relay(server)
+    sites = (await network.site("near", far=relay.address)).registry._sites
+    assert sites is not None
+    site = sites.other("far")
+    after = await restored(network, (await server.request("/api/v1/snapshot")).content)
+    relay.switch(after.native_address)
+    await wait_until(lambda: site.cluster == after.node.cluster, "the restored site is copied")
+
+    relay.cut()
+    await after.registry.deregister("orders", "1")
+    relay.switch(after.native_address)
+
+    await wait_until(lambda: site.revision == after.node.revision, "the link is back")
+    back_s = site.current_at_s
+    await wait_until(lambda: site.current_at_s > back_s + 0.1, "the link has polled again")
+    assert site.catalog.service("orders") is None
+
+
 async def test_new_consumers_prefer_their_disk_cache_to_the_backup(
     server: LocalServer, network: SiteNetwork
 ) -> None:
