@@ -94,6 +94,8 @@ class RegistryController:
     async def take_over(self) -> None:
         """Stop the node's background ticker, so that timers fire only during ``advance``."""
         self._node.ticker.stop()
+        # The port of a provider stays open after ``kill``, which must count as a death anyway.
+        self._node.sessions.test_port = None
 
     # Advancing the clock
 

@@ -49,9 +49,9 @@ def test_warning_names_the_version_that_receives_the_calls(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
     for port, version in enumerate(("rolled-back", "unlisted"), 1):
-        registry.register("stock", port=port, version=version)
+        registry.register("mail", port=port, version=version)
 
-    result = cli.run("split", "stock", "gone=100", "rolled-back=0", server=server)
+    result = cli.run("split", "mail", "gone=100", "rolled-back=0", server=server)
 
     assert "Calls go to version 'unlisted' until" in result.err
 
