@@ -2,10 +2,12 @@
 
 The stages are mutation tests, cluster simulations, random walks of the consensus code, and a soak
 test that kills the leaders of a real cluster. Each stage gets a fixed share of the total time. A
-long run starts with new examples for the property tests and the API fuzzers.
+long run starts with new examples for the property tests and the API fuzzers. Every run also applies
+faults to the whole deployment, on Raft and on etcd.
 """
 
 import argparse
+import math
 import subprocess
 import sys
 import time
@@ -64,6 +66,21 @@ LONG_STAGES_FROM_MINUTES = 20
 """Shorter runs skip ``LONG_STAGES``, which take over ten minutes."""
 SEEDS_PER_S = 10
 """The approximate simulation rate, used to convert a time budget into a number of seeds."""
+PAIRS_PER_HOUR = 40
+"""The pairs of faults for each engine of the whole deployment. They take about ten minutes."""
+DEPLOYMENTS = 3
+"""The number of concurrent deployments, which leaves two cores idle enough for their timeouts."""
+
+
+def deployment_stages(minutes: float) -> dict[str, tuple[str, ...]]:
+    """Return a stage for each engine. Only a long run includes all single faults."""
+    pairs = math.ceil(PAIRS_PER_HOUR * minutes / 60)
+    command = ("-m", "tests.system.deployment", "--jobs", str(DEPLOYMENTS), "--pairs", str(pairs))
+    singles = ("--singles",) if minutes >= LONG_STAGES_FROM_MINUTES else ()
+    return {
+        f"whole deployment on {engine}": (*command, *singles, "--engine", engine)
+        for engine in ("raft", "etcd")
+    }
 
 
 def passes(name: str, arguments: Sequence[str]) -> bool:
@@ -81,6 +98,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=60.0, help="total duration of all stages")
     minutes = parser.parse_args().minutes
     stages = dict(LONG_STAGES) if minutes >= LONG_STAGES_FROM_MINUTES else {}
+    stages |= deployment_stages(minutes)
     for proof in PROOFS:
         seconds = int(max(5.0, minutes * 60 * proof.share))
         amount = seconds * SEEDS_PER_S if proof.seconds == "--seeds" else seconds

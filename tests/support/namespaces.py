@@ -39,6 +39,13 @@ def run_in_namespace(module: str, *arguments: str | Path) -> Result:
     Root is required only on systems that do not allow user namespaces. The test's timeout limits
     the run.
     """
+    with start_in_namespace(module, *arguments) as process:
+        return process.wait(math.inf)
+
+
+@contextlib.contextmanager
+def start_in_namespace(module: str, *arguments: str | Path) -> Iterator[Process]:
+    """Start a module as ``run_in_namespace`` does. Leaving the block interrupts it."""
     if missing := [tool for tool in ("ip", "unshare", "nsenter") if shutil.which(tool) is None]:
         raise RuntimeError(f"Cannot find {', '.join(missing)}. Install iproute2 and util-linux.")
     user = ["--user", "--map-root-user"] if os.geteuid() else []
@@ -47,7 +54,7 @@ def run_in_namespace(module: str, *arguments: str | Path) -> Result:
     env = os.environ | {_INSIDE: "1"}
     with Process([*command, *arguments], env=env, stderr=None, own_group=True) as process:
         try:
-            return process.wait(math.inf)
+            yield process
         finally:
             # After a timeout, let the program end the children that have left its process group.
             process.send_signal(signal.SIGINT)
