@@ -176,7 +176,10 @@ def why_slow(endpoint: TrackedEndpoint, peers: Sequence[TrackedEndpoint]) -> str
     endpoint.is_slow = False
     if own_ns < _SLOWER_NS:
         return ""
-    others = [each for each in peers if each.typical_ns and each is not endpoint] or [endpoint]
+    # An instance whose calls time out still has the fast sample from before a stall. That sample
+    # would eject the first instance to recover.
+    measured = (each for each in peers if each.typical_ns and not each.strikes)
+    others = [each for each in measured if each is not endpoint] or [endpoint]
     usual_ns = median_low(max(each.typical_ns, each.last_ns) for each in others)
     usual_spread = median_low(each.spread for each in others)
     noise = exp(max(_OWN_SPREADS * endpoint.spread, _USUAL_SPREADS * usual_spread))
