@@ -23,6 +23,7 @@ stalls    the longest event loop iteration of every operation, with 50,000 insta
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
+overload  a simulation of retries and hedges when a service stalls or loses an instance
 calls     the CPU overhead of calling a service by name, for each client library
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
 startup   the CPU time and memory of a process's first call by name
@@ -60,6 +61,7 @@ NAMES = (
     "stalls",
     "blocking_queries",
     "micro",
+    "overload",
     "calls",
     "traffic",
     "startup",

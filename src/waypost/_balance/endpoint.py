@@ -7,6 +7,8 @@ Endpoints are compared by identity. Only the pool that created an endpoint, and 
 pool, may modify it.
 """
 
+from math import inf
+
 from waypost.model import Instance, InstanceId, Record
 
 
@@ -51,12 +53,17 @@ class TrackedEndpoint:
         rejections: The number of consecutive calls that the instance rejected as overloaded.
         rejection_rate: The moving average of the fraction of calls that are rejected.
         overloaded_until_ns: The time until which the rejections can reduce the share.
+        served_s: The time of the latest timely response.
+        overdue_s: The time at which an attempt was last overdue.
+        error_s: The time of the latest error or rejection.
+        responses_owed: The number of responses that the instance needs to make up for that error.
     """
 
     __slots__ = (
         "calls",
         "cost",
         "ejected_ns",
+        "error_s",
         "failed_at_ns",
         "failure_rate",
         "id",
@@ -73,13 +80,16 @@ class TrackedEndpoint:
         "load_weight",
         "log_squares",
         "log_sum",
+        "overdue_s",
         "overloaded_until_ns",
         "record",
         "rejection_rate",
         "rejections",
         "responses",
+        "responses_owed",
         "returns_ns",
         "sampled_at_ns",
+        "served_s",
         "share",
         "spread",
         "strikes",
@@ -106,6 +116,9 @@ class TrackedEndpoint:
         # The ``overload`` module maintains these fields.
         self.rejections = self.overloaded_until_ns = 0
         self.rejection_rate = 0.0
+        # The ``throttle`` module maintains these fields.
+        self.served_s = self.overdue_s = self.error_s = -inf
+        self.responses_owed = 0
         # The ``outliers`` module maintains the remaining fields.
         self.calls = self.last_failure_ns = self.responses = self.last_ns = 0
         self.strikes = self.failure_rate = self.lasting_failure_rate = 0.0

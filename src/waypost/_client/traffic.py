@@ -15,6 +15,7 @@ import asyncio
 import logging
 import os
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic_ns
 from typing import Final, Protocol
@@ -31,7 +32,9 @@ from waypost._protocol.traffic import (
     CallCounts,
     Counts,
     InstanceCounts,
+    Overdue,
     TrafficReport,
+    decode_overdue_counts,
 )
 from waypost.model import InstanceId, ServiceName
 
@@ -120,6 +123,37 @@ class TrafficReporter:
         with suppress(RuntimeError):  # The loop may be closed.
             self._loop.call_soon_threadsafe(send)
             sent.acquire(True, SEND_S)
+
+    def report_overdue(
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        on_response: Callable[[dict[InstanceId, float]], None],
+    ) -> bool:
+        """Report an overdue attempt at once, without blocking. Any thread may call this method.
+
+        ``on_response`` receives the reports of all consumers, on the client loop. It receives none
+        if the request fails, and may never be called. Return False if no node accepts the report.
+        """
+        connection = self._channel.connection
+        if self._pid != os.getpid() or connection is None or not connection.welcome.traffic_ms:
+            return False
+        if connection.is_silent:
+            return False
+
+        def receive(response: "asyncio.Future[bytes]") -> None:
+            has_failed = response.cancelled() or response.exception() is not None
+            on_response({} if has_failed else decode_overdue_counts(response.result()))
+
+        def send() -> None:
+            body = wire.encode(Overdue(service, instance_id))
+            connection.start_request(wire.OVERDUE, body).add_done_callback(receive)
+
+        try:
+            self._loop.call_soon_threadsafe(send)
+        except RuntimeError:  # The loop is closed.
+            return False
+        return True
 
     def start_over(self) -> None:
         """End the current period after a pause, and treat the next calls as first calls."""

@@ -121,4 +121,13 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     calls: dict[str, CallCounts] = {}
 
 
+class Overdue(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The body of an ``OVERDUE`` frame: an instance that has not responded in time."""
+
+    service: str
+    id: str
+
+
 decode_report: Final = msgspec.msgpack.Decoder(TrafficReport).decode
+decode_overdue: Final = msgspec.msgpack.Decoder(Overdue).decode
+decode_overdue_counts: Final = msgspec.msgpack.Decoder(dict[str, float]).decode

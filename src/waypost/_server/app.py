@@ -45,6 +45,7 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.load_rounds import LoadRounds
+from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
@@ -134,8 +135,9 @@ def build_features(
     traffic = Traffic(
         lambda: node.catalog, node.clock, node.wall_ms, peers, is_collected=is_collected
     )
-    node.on_tick.append(traffic.tick)
-    node.on_stop.extend((load_rounds.close, traffic.close))
+    overdue = OverdueInstances(node.clock, peers)
+    node.on_tick.extend((traffic.tick, overdue.tick))
+    node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
 
     RefusedLogins(registry, issuers)
     registry.metrics.add(Monitor(node, traffic).agents.metrics)
@@ -152,6 +154,7 @@ def build_features(
         routing=routing,
         rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
         traffic=traffic,
+        overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(registry, NodeReports(node, peers, backup_schedule), traffic),
         keys=KeyOperations(registry),

@@ -3,6 +3,7 @@
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from waypost._protocol.traffic import Counts
+from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost.model import Instance
 
 
@@ -25,3 +26,14 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
 
     await wait_until(lambda: all(total.requests >= len(seen) for total in seen.values()))
     assert {total.requests for total in seen.values()} == {len(seen)}
+
+
+async def test_every_node_learns_of_an_overdue_instance(cluster: Cluster, service: str) -> None:
+    first, *others = (cluster.up[name].features.overdue for name in cluster.names)
+    for other in others:
+
+        def has_learned(other: OverdueInstances = other) -> bool:
+            first.report("", service, "one")
+            return "one" in other.report("", service, "two")
+
+        await wait_until(has_learned)

@@ -402,6 +402,7 @@ NATIVE: dict[int, list[object]] = {
         (TEXT, 2**32 - 1, {name: [(ID, "", (10**8, 10**7, {0: 1, 63: 10**7}))] * 200})
         for name in ("odd", "orders")
     ],
+    wire.OVERDUE: [("odd", ID), ("orders", ID), ("odd", TEXT)],
     wire.CHECKS: ["odd"],
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [

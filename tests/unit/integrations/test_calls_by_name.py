@@ -19,16 +19,6 @@ from waypost.testing._registry import TemporaryRegistry
 URL = "http://orders/"
 
 
-async def test_retry_budget_limits_extra_load_to_a_fifth(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("waypost.integrations._outbound.route._DECAY_PER_S", 1)
-    async with replicas(*["503"] * 600) as servers, caller("aiohttp", servers.balancer()) as call:
-        with waypost.explain() as reports:
-            assert {(await call("GET", URL)).status for _ in range(200)} == {503}
-
-        assert len(servers.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
-        assert reports[-1].gave_up == "the retry budget is exhausted"
-
-
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
 async def test_canceled_call_ends_its_hedge(name: str) -> None:
     async with replicas("hangs", "hangs") as servers:
@@ -126,10 +116,7 @@ def test_static_instances_need_no_registry() -> None:
         waypost.connect("static:a=h")
 
 
-async def test_burst_escapes_hung_instance_without_retry_budget(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("waypost.integrations._outbound.route.RETRIES_SPARE", 0)
+async def test_burst_escapes_hung_instance() -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:
         async with replicas(count=1) as servers:
             servers.ports.append(hung.getsockname()[1])

@@ -76,12 +76,12 @@ async def test_unreachable_service_raises_the_same_error(library: str, retry: An
         assert await by_name(servers, library, retry, "POST") is expected
 
 
-async def test_each_retry_makes_at_most_max_attempts(library: str) -> None:
+async def test_only_the_first_retry_of_a_failing_service_makes_max_attempts(library: str) -> None:
     async with replicas(*["503"] * 20, count=5) as servers:
         retry = Retry(1, status_forcelist=[503], raise_on_status=False)
 
         assert await by_name(servers, library, retry, "GET") == (503, 1)
-        assert len(servers.requests) == 6
+        assert len(servers.requests) == 3 + 1
 
 
 async def test_retry_rewinds_file_but_never_resends_generator(library: str) -> None:

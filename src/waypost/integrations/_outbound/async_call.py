@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 from waypost._balance import TrackedEndpoint
 from waypost.integrations._call_target import MISDIRECTED
 from waypost.integrations._outbound import any_loop
+from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 from waypost.integrations._outbound.hedged_call import LOOK_S, READ_SHARE, HedgedCall
 from waypost.integrations._outbound.route import HEDGE_S_MIN
@@ -79,6 +80,9 @@ class AsyncCall(HedgedCall[_R]):
                     self.end_lost(started)
                     raise
                 following = self.after_error(started, error)
+                while following is None and self.awaits_reports:
+                    await any_loop.sleep(REPORTS_POLL_S)
+                    following = self.after_waiting()
                 if following is None and self.may_be_outdated:
                     await self.route.catch_up(self.ends_s - monotonic())
                     following = self.after_catching_up()

@@ -15,12 +15,13 @@ can.
 from abc import ABC, abstractmethod
 from logging import DEBUG
 from math import inf
-from time import monotonic, monotonic_ns
+from time import monotonic
 from typing import Any, Final, Generic, TypeVar
 
 from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_status
 from waypost._balance.pool import KNOWN_S
+from waypost._balance.throttle import Cause
 from waypost._client.service import StartedCall
 from waypost._client.traffic import PATIENCE_S
 from waypost._protocol.host_port import join_host_port
@@ -38,8 +39,8 @@ from waypost.integrations._outbound.call_report import (
 )
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
 from waypost.integrations._outbound.open_body import OpenBody
-from waypost.integrations._outbound.route import Route
-from waypost.model import Instance
+from waypost.integrations._outbound.route import REPORT_PAUSE_S, REPORTS_WAIT_S, Route
+from waypost.model import Instance, InstanceId
 
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
@@ -54,6 +55,8 @@ UNSENT_MAX: Final = 10
 A failed connection attempt puts no load on the service, so this limit is higher than the default
 ``max_attempts``.
 """
+REPORTS_POLL_S: Final = 0.005
+"""How often a call checks whether the reports of other consumers have arrived."""
 _SHORTEST_S: Final = 0.001
 """The minimum timeout for an attempt.
 
@@ -90,6 +93,16 @@ class BalancedCall(ABC, Generic[_R]):
     _unreached: tuple[Instance, ...] = ()
     """The instances of the attempts that failed before sending, as they were registered then."""
     _has_timed_out = False
+    awaits_reports = False
+    """Whether ``another`` must be called again, when the reports of other consumers are there."""
+    _failure: tuple[StartedCall, Cause]
+    """The latest attempt that reached an instance, and then failed or became overdue."""
+    _overdue_after_s = 0.0
+    """The time after which the call's first slow attempt became overdue, or 0."""
+    _uses_reports = False
+    _is_retrying = False
+    """Whether the throttle has allowed a retry after an error, which covers the whole call."""
+    _avoided: frozenset[InstanceId] = frozenset()
 
     def __init__(
         self,
@@ -125,7 +138,6 @@ class BalancedCall(ABC, Generic[_R]):
             route.record_ended()
         if now_s > route.ages_s:
             route.age(now_s)
-        route.calls += 1
         self._report: CallReport | None = None
         if observers or collected.get() or log.isEnabledFor(DEBUG):
             self._report = CallReport(route.service.name)
@@ -241,9 +253,35 @@ class BalancedCall(ABC, Generic[_R]):
         )
         if outcome == "success" and self.is_idempotent:
             self.route.note_time(elapsed_s)
+        if outcome in FINAL_OUTCOMES:
+            self.route.throttle.note_response(started.endpoint, elapsed_s, monotonic())
+        elif outcome is None:
+            self.note_interrupted(started)
         if self._report is not None:
             report = self._attempt_reports[started]
             report.error, report.seconds = error, elapsed_s
+
+    def note_interrupted(self, started: StartedCall) -> None:
+        """Record that an attempt was stopped before its response, which may have been overdue."""
+        now_s, throttle = monotonic(), self.route.throttle
+        if self._overdue_after_s and throttle.is_slow(now_s - started.began_ns / 1e9):
+            throttle.note_overdue(started.endpoint, self._overdue_after_s, now_s)
+
+    def note_failure(self, started: StartedCall, cause: Cause, *, has_ended: bool = True) -> None:
+        """Record that an attempt has reached its instance, and has failed or is overdue."""
+        self._failure, now_s, route = (started, cause), monotonic(), self.route
+        self._uses_reports = False
+        if cause != "overdue":
+            route.throttle.note_error(started.endpoint, now_s)
+            return
+        waited_s = now_s - started.began_ns / 1e9
+        self._overdue_after_s = self._overdue_after_s or waited_s
+        route.throttle.note_overdue(started.endpoint, self._overdue_after_s, now_s)
+        started.endpoint.known_until_s = 0.0  # The next response is evidence of a recovery.
+        # A very early hedge is meant for ordinary slow calls, which are no sign of a stall.
+        if has_ended or waited_s >= REPORT_PAUSE_S:
+            self._uses_reports = True
+            route.report_overdue(started.endpoint.id, waited_s)
 
     def release(self, started: StartedCall, error: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""
@@ -282,6 +320,7 @@ class BalancedCall(ABC, Generic[_R]):
         endpoint = started.endpoint
         if outcome not in FINAL_OUTCOMES:
             self.end(started, outcome, str(status), has_response=status != MISDIRECTED)
+            self.note_failure(started, "error")
             following = self.another(outcome)
             if not self.has_open_body(response):
                 self._last_response = response if following else None
@@ -294,6 +333,8 @@ class BalancedCall(ABC, Generic[_R]):
             elapsed_s, report = now_s - started.began_ns / 1e9, None
             if self.is_idempotent:
                 self.route.note_time(elapsed_s)  # A hedge only competes for the headers.
+            if now_s > endpoint.known_until_s:
+                self.route.throttle.note_response(endpoint, elapsed_s, now_s)
             if self._report is not None:
                 report = self._attempt_reports[started]
                 report.error, report.seconds = "", elapsed_s
@@ -317,7 +358,7 @@ class BalancedCall(ABC, Generic[_R]):
 
         Return the instance for the next attempt, or None if the error is final.
         """
-        self.may_be_outdated = False
+        self.may_be_outdated = self.awaits_reports = False
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             self.is_unharmed |= monotonic() - self._began_s < PATIENCE_S
@@ -343,6 +384,10 @@ class BalancedCall(ABC, Generic[_R]):
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
         same = started.endpoint if is_reset and len(self.tried) == 1 else None
+        if is_timeout:
+            self.note_failure(started, "overdue")
+        elif outcome != "failed_before_sending":
+            self.note_failure(started, "reset" if is_reset else "error")
         endpoint = self.another(outcome, same, is_timeout=is_timeout)
         if endpoint is not None and outcome != "failed_before_sending":
             self._last_response = error if self.is_response(error) else None
@@ -350,6 +395,13 @@ class BalancedCall(ABC, Generic[_R]):
             error.add_note(
                 f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
             )
+        return endpoint
+
+    def after_waiting(self) -> TrackedEndpoint | None:
+        """Decide again about the retry after a timeout, because ``awaits_reports`` was set."""
+        self.awaits_reports = False
+        if (endpoint := self.another("failed_after_sending", is_timeout=True)) is not None:
+            self._last_response = None
         return endpoint
 
     def after_catching_up(self) -> TrackedEndpoint | None:
@@ -392,8 +444,8 @@ class BalancedCall(ABC, Generic[_R]):
             why = "the call timed out"
         elif (endpoint := self._untried() or otherwise) is None:
             why, self.may_be_outdated = "there is no other instance", not is_sent
-        elif is_sent and not self._was_ejected() and not self.route.take_retry():
-            why = "the retry budget is exhausted"
+        elif is_sent and (endpoint := self._admit(endpoint)) is None:
+            why = "most instances are failing"
         else:
             # Retry at most once after the client library's own timeout expires, because that
             # timeout reflects how long the user is prepared to wait.
@@ -403,18 +455,40 @@ class BalancedCall(ABC, Generic[_R]):
             self._report.gave_up = why
         return None
 
-    def _was_ejected(self) -> bool:
-        """Return True if the most recently tried instance is now ejected, suspect or deregistered.
-
-        In that case, a retry on another instance does not increase the total load on the service,
-        so the retry does not count against the retry budget.
-        """
-        endpoint = self.route.service.pool.find(self.tried[-1])
-        return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
+    def _admit(self, endpoint: TrackedEndpoint) -> TrackedEndpoint | None:
+        """Apply the throttle to a retry. Return the instance or a better one, or None to refuse."""
+        (started, cause), route, now_s = self._failure, self.route, monotonic()
+        reports = route.reports if self._uses_reports else {}
+        # A retry reaches suspect instances only after the healthy ones, or only before those of a
+        # worse version. Instances of the other kind therefore say nothing about this retry.
+        endpoints = [
+            each
+            for each in route.service.pool.reachable(self.version)
+            if each.record.suspect == endpoint.record.suspect or each is started.endpoint
+        ]
+        avoided = route.throttle.to_avoid(
+            endpoints, started.endpoint, cause, started.began_ns / 1e9, now_s, reports or {}
+        )
+        if self._is_retrying and cause != "overdue":
+            avoided = avoided or frozenset()
+        elif avoided is None:
+            return None
+        elif reports is None and now_s < route.reported_s + REPORTS_WAIT_S:
+            self.awaits_reports = True
+            return None
+        if endpoint.id in avoided:
+            self._avoided = avoided
+            other, self._avoided = self._untried(), frozenset()
+            if other is not None and other.id not in avoided and other in endpoints:
+                endpoint = other
+        self._is_retrying |= cause == "error"
+        route.throttle.note_retry(endpoint, cause, now_s)
+        return endpoint
 
     def _untried(self) -> TrackedEndpoint | None:
-        pool = self.route.service.pool
-        avoided = self.route.tls_picker.avoided(pool) if self.needs_tls else frozenset[str]()
+        pool, avoided = self.route.service.pool, self._avoided
+        if self.needs_tls:
+            avoided |= self.route.tls_picker.avoided(pool)
         tried = list(self.tried)
         for old in self._unreached:  # A replacement may have the same id at another address.
             new = pool.find(old.id)

@@ -18,11 +18,11 @@ from typing import Final, TypeVar
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.service import StartedCall
-from waypost.integrations._outbound.balanced_call import BalancedCall
+from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S, BalancedCall
 from waypost.integrations._outbound.route import HEDGE_S_MIN
 
 LOOK_S: Final = 0.25
-"""How often a slow call checks the state of its instance and the retry budget.
+"""How often a slow call checks the state of its instance and the retry throttle.
 
 The interval is short compared with the time that the registry needs to notice a hung instance.
 """
@@ -67,7 +67,10 @@ class HedgedCall(BalancedCall[_R]):
         due_s = min(self.waits_since_s + delay_s, self._last_resort_s())
         if now_s < due_s and not self._is_given_up():
             return min(due_s, now_s + LOOK_S)
-        return self.another("failed_after_sending", is_timeout=True) or now_s + LOOK_S
+        self.note_failure(self._own, "overdue", has_ended=False)
+        self.awaits_reports = False
+        hedge = self.another("failed_after_sending", is_timeout=True)
+        return hedge or now_s + (REPORTS_POLL_S if self.awaits_reports else LOOK_S)
 
     def _last_resort_s(self) -> float:
         total_s = min(self.ends_s - self._began_s, self.total_s)
@@ -124,4 +127,5 @@ class HedgedCall(BalancedCall[_R]):
         if self._winner_ns < expected_ns:
             self.end(started, None, "abandoned")
         else:
+            self.note_interrupted(started)
             self.release(started, "abandoned")

@@ -1,36 +1,37 @@
-"""The retry budget and hedge delay that all of a process's calls to one service share.
+"""The retry throttle and hedge delay that all of a process's calls to one service share.
 
 Threads update these statistics without a lock, because a lost update only makes them slightly less
 accurate.
 
-Sources: Finagle's ``RetryBudget``, and Dean and Barroso, The Tail at Scale (CACM 56, 2013).
+Source: Dean and Barroso, The Tail at Scale (CACM 56, 2013).
 """
 
 import socket
 from collections import deque
+from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Final
 
 from waypost._balance import Outcome
+from waypost._balance.throttle import RetryThrottle
 from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import client_loop_of
 from waypost.errors import WaypostError
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 from waypost.integrations._outbound.tls import TlsPicker
+from waypost.model import InstanceId
 
-RETRY_SHARE: Final = 0.2
-"""The allowed ratio of retries to recent calls. This is Finagle's default."""
-RETRIES_SPARE: Final = 30
-"""The number of retries that are allowed in addition to the ``RETRY_SHARE`` ratio.
+REPORT_PAUSE_S: Final = 0.25
+"""The shortest time between two reports of overdue attempts, which limits the load on the node."""
+_REPORT_PAUSE_SHARE: Final = 0.25
+"""The pause after a report, as a share of the attempt's wait, so that a long stall costs little."""
+REPORTS_WAIT_S: Final = 0.05
+"""How long a retry waits for the reports of other consumers.
 
-This allowance lets a client retry even if it has made only a few calls.
-"""
-_DECAY_PER_S: Final = 0.9
-"""The factor by which the call and retry counters are multiplied every second.
-
-With this factor, the retry budget reflects roughly the last ten seconds.
+The time allows for a round trip to a busy node, and is short compared with an overdue attempt.
 """
 HEDGE_S_MIN: Final = 1.0
 """The minimum time to wait before automatically sending a hedged (duplicate) request.
@@ -67,13 +68,13 @@ class Route:
         self.error: WaypostError | None = None
         """The error that prevented loading the service, if any."""
         self.looks_again_s = 0.0
-        self.calls = 0.0
-        """An exponentially decaying count of recent calls.
-
-        If the time ``ages_s`` has passed, call ``age`` before incrementing the count.
-        """
         self.ages_s = monotonic() + 1
-        self._retries = 0.0
+        """The time after which the next call must call ``age``."""
+        self.throttle = RetryThrottle(monotonic())
+        self.reports: Mapping[InstanceId, float] | None = None
+        """The node's response to the latest report of an overdue attempt, once it has arrived."""
+        self.reported_s = -inf
+        """The time at which that report was sent."""
         self.slowest_s = 0.0
         self.hedge_s = HEDGE_S_MIN
         """The automatic hedge delay, which is twice the slowest recent response time."""
@@ -104,9 +105,6 @@ class Route:
 
     def age(self, now_s: float) -> None:
         self.service.idle_s = 0.0
-        decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
-        self.calls *= decay
-        self._retries *= decay
         # Decay the slowest response time by a fixed step instead of by elapsed time. Otherwise, a
         # slow service that is rarely called would appear fast after each idle period, and every
         # call would be hedged.
@@ -129,12 +127,17 @@ class Route:
         self.slowest_s = max(self.slowest_s, elapsed_s)
         self.hedge_s = max(HEDGE_S_MIN, 2 * self.slowest_s)
 
-    def take_retry(self) -> bool:
-        """Take one retry from the retry budget. Return False if the budget is exhausted.
+    def report_overdue(self, instance_id: InstanceId, waited_s: float) -> None:
+        """Report an overdue attempt to the node, unless another has just been reported."""
+        now_s = monotonic()
+        if now_s - self.reported_s >= max(REPORT_PAUSE_S, waited_s * _REPORT_PAUSE_SHARE):
+            self.reports, self.reported_s = None, now_s
+            if not self.send_report(instance_id, partial(setattr, self, "reports")):
+                self.reports = {}
 
-        The budget prevents retries from multiplying the load on a service that is already
-        overloaded.
-        """
-        is_allowed = self._retries + 1 <= RETRY_SHARE * self.calls + RETRIES_SPARE
-        self._retries += is_allowed
-        return is_allowed
+    def send_report(
+        self, instance_id: InstanceId, on_response: Callable[[dict[InstanceId, float]], None]
+    ) -> bool:
+        """Start an ``OVERDUE`` request. Return False if there is no node to send it to."""
+        traffic, name = self.service.traffic, self.service.name
+        return traffic is not None and traffic.report_overdue(name, instance_id, on_response)

@@ -20,6 +20,7 @@ import msgspec
 from waypost._balance import TrackedEndpoint
 from waypost._client.service import StartedCall
 from waypost.integrations._call_target import MISDIRECTED
+from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S
 from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
 
 SENT_AT_ONCE_BYTES: Final = 16_384
@@ -151,6 +152,9 @@ class SyncCall(HedgedCall[_R]):
                     self.end_lost(started)
                     raise LostRace from None
                 following = self.after_error(started, error)
+                while following is None and self.awaits_reports:
+                    sleep(REPORTS_POLL_S)
+                    following = self.after_waiting()
                 if following is None and self.may_be_outdated:
                     self.route.service.catch_up_blocking(self.ends_s - monotonic())
                     following = self.after_catching_up()

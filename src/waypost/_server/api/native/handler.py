@@ -26,7 +26,8 @@ from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
-from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
+from waypost._protocol.traffic import REPORT_BYTES_MAX, Overdue, decode_overdue, decode_report
+from waypost._protocol.trust_rules import tenant_of
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.commands import prepare_commands
@@ -92,6 +93,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.VERIFY,
     wire.LOAD,
     wire.TRAFFIC,
+    wire.OVERDUE,
     wire.AGENT_REPORT,
     wire.AGENT_DNS,
 )
@@ -319,6 +321,8 @@ class RequestHandler:
                 self._load(frame_id, wire.decode_load(body))
             case wire.TRAFFIC:
                 self._traffic(frame_id, body)
+            case wire.OVERDUE:
+                self._overdue(frame_id, decode_overdue(body))
             case wire.AGENT_REPORT | wire.AGENT_DNS:
                 self._for_agent(kind, frame_id, body)
             case _:
@@ -399,6 +403,14 @@ class RequestHandler:
         for name in denied:
             self._require(wire.TRAFFIC, "report the traffic to", name)
         self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
+
+    def _overdue(self, frame_id: int, overdue: Overdue) -> None:
+        service, principal = validate_service(overdue.service), self._principal
+        validate_instance_id(overdue.id)
+        self._require(wire.OVERDUE, "report the traffic to", service)
+        tenant = tenant_of(principal.identity.name) if principal and principal.has_token else ""
+        counts = self._features.overdue.report(tenant, service, overdue.id)
+        self._connection.send(wire.PIECE, frame_id, wire.encode(counts))
 
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:
