@@ -10,4 +10,4 @@ FRAME_KINDS: dict[str, int] = {
     for name in takewhile(lambda name: not name.endswith("_MAX"), _NAMES[_NAMES.index("HELLO") :])
 }
 """The number of each kind. ``wire`` defines them in one block, which the limits follow."""
-REQUEST_KINDS = sorted(kind for kind in FRAME_KINDS.values() if kind < wire.WELCOME)
+REQUEST_KINDS = sorted(k for k in FRAME_KINDS.values() if k < wire.WELCOME or k == wire.OVERDUE)

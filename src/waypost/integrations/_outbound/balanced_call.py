@@ -269,7 +269,8 @@ class BalancedCall(ABC, Generic[_R]):
 
     def note_failure(self, started: StartedCall, cause: Cause, *, has_ended: bool = True) -> None:
         """Record that an attempt has reached its instance, and has failed or is overdue."""
-        self._failure, now_s, route = (started, cause), monotonic(), self.route
+        now_s, route = monotonic(), self.route
+        self._failure = started, cause
         self._uses_reports = False
         if cause != "overdue":
             route.throttle.note_error(started.endpoint, now_s)
@@ -458,7 +459,7 @@ class BalancedCall(ABC, Generic[_R]):
     def _admit(self, endpoint: TrackedEndpoint) -> TrackedEndpoint | None:
         """Apply the throttle to a retry. Return the instance or a better one, or None to refuse."""
         (started, cause), route, now_s = self._failure, self.route, monotonic()
-        reports = route.reports if self._uses_reports else {}
+        reports = route.reports if self._uses_reports else dict[InstanceId, float]()
         # A retry reaches suspect instances only after the healthy ones, or only before those of a
         # worse version. Instances of the other kind therefore say nothing about this retry.
         endpoints = [

@@ -73,7 +73,7 @@ class OverdueInstances:
         return True
 
     def _relay(self) -> None:
-        reports, self._unrelayed, self._timer = self._unrelayed, Counter(), None
+        reports, self._unrelayed, self._timer = self._unrelayed, Counter[_Key](), None
         self._channel.broadcast(msgspec.msgpack.encode(list(reports.items())))
 
     async def _take_relayed(self, body: bytes) -> bytes:
