@@ -34,6 +34,7 @@ from waypost._client.connection import Connection
 from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import WHY_MISSED, View
 from waypost._protocol import wire
+from waypost._protocol.health_checks import WHY_MACHINE_DEAD
 from waypost._protocol.preference import Preference
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
@@ -138,10 +139,15 @@ class LastResort:
         """Process changes of the view, before the subscribers are refreshed."""
         for change in changes:
             record, instance_id = change.record, change.record.instance.id
+            was_expired = instance_id in self._removed or instance_id in self._listed
             for records in (self._removed, self._listed, self.usable):
                 records.pop(instance_id, None)
             why = without_mark(record.why)
             may_have_expired = change.kind == "down" and why.startswith(_MAY_HAVE_EXPIRED)
+            is_critical = (change.kind, record.health) == ("changed", "critical")
+            if is_critical and (was_expired or why.startswith(WHY_MACHINE_DEAD)):
+                # The instances of an agent whose session has expired stay registered.
+                record, may_have_expired = replace(record, health="passing"), True
             if may_have_expired and not record.site and is_resolvable(record):
                 self._removed[instance_id] = _marked(record)
                 if instance_id not in self._unresponsive:
@@ -174,13 +180,15 @@ class LastResort:
             self._request_soon()
         if self._task is None and self._has_work():
             self._task = asyncio.get_running_loop().create_task(self._run())
-        registered = {each.instance.id for each in records}
+        registered = {each.instance.id for each in records if each.health != "critical"}
         expired = need.wanted(each for key, each in self.usable.items() if key not in registered)
+        replaced = {each.instance.id for each in expired}
         tested = [
             replace(each, health="critical", suspect=False, why=_WHY_UNRESPONSIVE)
             if each.suspect and each.instance.id in self._unresponsive
             else each
             for each in records
+            if each.instance.id not in replaced
         ]
         return tested + expired if expired or any(map(is_resolvable, tested)) else records
 

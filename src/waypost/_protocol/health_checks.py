@@ -91,6 +91,8 @@ AGENT_SILENT: Final = "Agent is silent, but eviction is paused"
 
 The check keeps passing, but the machine's instances are suspect and its lock sessions have ended.
 """
+WHY_MACHINE_DEAD: Final = f"check {ALIVE!r} of node "
+"""The start of the reason of an instance that is critical because its agent's session expired."""
 BY_AGENT: Final = "agent:"
 """The prefix of ``Check.registered_from`` for a check that runs on the agent named after it."""
 

@@ -11,12 +11,16 @@ import pytest
 
 import waypost
 from tests.support.name_server import NameServer
+from tests.support.nodes import running_server
 from tests.support.waiting import poll_until, wait_until
 from waypost import testing
 from waypost._client import last_resort
 from waypost._client.registry import core_of
+from waypost._protocol.commands import PutCheck, Register, ReportCheck
+from waypost._protocol.health_checks import ALIVE, Check
 from waypost._server.registry.sessions import expired_instances
 from waypost.errors import NoInstance, UnknownService
+from waypost.model import Instance
 from waypost.testing import _controller
 from waypost.testing._registry import AsyncTemporaryRegistry
 
@@ -335,3 +339,38 @@ async def test_expired_instance_stays_in_use_without_the_registry(harness: Expir
     await wait_until(lambda: harness.orders.source == "cache", "the consumer is disconnected")
 
     assert harness.orders.pick().id == "o-1"
+
+
+async def test_instance_behind_a_dead_agent_is_used_until_the_agent_returns(
+    listener: socket.socket,
+) -> None:
+    instance = Instance("web", "w-1", "127.0.0.1", listener.getsockname()[1], node="m1")
+    async with running_server() as server, waypost.connect(server.native_address) as consumer:
+        await server.registry.write(
+            [
+                PutCheck("", "", "m1", Check(ALIVE, ttl_ms=3_600_000), "passing"),
+                Register(instance, ""),
+                PutCheck("web", "w-1", "", Check("ttl", ttl_ms=3_600_000), "passing"),
+            ]
+        )
+        web = consumer.service("web")
+        await web.ready()
+        live_view = core_of(consumer).views.follow("web")
+
+        def has_checked() -> bool:
+            is_current = live_view.view.revision == server.node.revision
+            return is_current and not live_view.last_resort.is_checking
+
+        for report in (
+            ReportCheck("", "", "m1", ALIVE, "critical"),
+            ReportCheck("web", "w-1", "", "ttl", "critical", "TTL expired"),
+        ):
+            await server.registry.write([report])
+            await wait_until(has_checked, "the consumer has checked the instance")
+            assert web.pick().id == "w-1"
+        assert not (await consumer.resolve("web")).instances
+
+        await server.registry.write([ReportCheck("", "", "m1", ALIVE, "passing")])
+        await wait_until(lambda: not live_view.last_resort.usable, "the failed check applies")
+        with pytest.raises(NoInstance):
+            web.pick()

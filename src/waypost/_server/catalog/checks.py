@@ -22,6 +22,7 @@ from waypost._protocol.health_checks import (
     CheckKey,
     CheckState,
     NodeName,
+    agent_session,
     cut_output,
     is_agent_session,
     is_paused_agent,
@@ -183,6 +184,7 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     While the eviction of the node's agent is paused, the instances without a session are suspect.
     """
     checks, is_paused = catalog.checks, any(map(is_paused_agent, states))
+    was_dead, is_dead = _has_dead_agent(checks.of_node(node)), _has_dead_agent(states)
     checks.put_of_node(node, states)
     if not states and node not in catalog.nodes.entries:
         catalog.owners.release((NODE, node))
@@ -190,6 +192,10 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     node_changed(catalog, node)
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
+        if is_dead and not was_dead:
+            catalog.note_eviction(record)
+        elif was_dead and not is_dead:
+            catalog.applied.withdrawn.append(key)
         checked = checks.instances.get(key) or _declared(record)
         health, why = checks.put(key, node, checked)
         is_orphan = key[1] in catalog.services.by_name[key[0]].orphans
@@ -263,6 +269,11 @@ def _owner(
             "instance before its checks.",
         )
     return record
+
+
+def _has_dead_agent(node_checks: States) -> bool:
+    session = agent_session(node_checks)
+    return session is not None and session.status == "critical"
 
 
 def _states(catalog: Catalog, node: NodeName, record: Record | None) -> States:

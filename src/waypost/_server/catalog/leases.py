@@ -24,7 +24,7 @@ from waypost._server.catalog.checks import WHY_AGENT_SILENT, WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.services import ServiceEntry, key_of
+from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX, Session
 from waypost.errors import Invalid
 from waypost.model import Attachment, Record, ServiceName, SessionId
@@ -134,10 +134,7 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
 
 
 def _evict(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
-    share = catalog.owners.owned.get(key_of(record))
-    # The operator has no entry in the identity table, and cannot be revoked.
-    owner = share.owner if share and share.owner in catalog.identities.by_name else ""
-    catalog.applied.evicted.append((record, owner))
+    catalog.note_eviction(record)
     remove(catalog, service, record, why)
 
 

@@ -73,9 +73,12 @@ class Applied(msgspec.Struct):
     refusals: list[str] = []
     """The identities that have presented an expired token to a node."""
     evicted: list[tuple[Record, str]] = []
-    """The instances that were removed because their leases expired, each with its owner's name."""
+    """The instances whose own or whose agent's lease has expired, each with its owner's name."""
     withdrawn: list[InstanceKey] = []
-    """The instances that a command took out of service, although they were no longer registered."""
+    """The instances that a command took out of service, although they were no longer registered.
+
+    The list also has the instances whose agent has returned, because their health is known again.
+    """
     superseded: list[tuple[Record, int]] = []
     """The instances that a different session took over.
 
@@ -235,6 +238,13 @@ class Catalog:
     def held(self, session: Session) -> list[Record]:
         """Return the records that a session keeps alive, sorted by service and instance id."""
         return sorted(held_by(session, self.services), key=key_of)
+
+    def note_eviction(self, record: Record) -> None:
+        """Record that an instance is leaving service only because a lease has expired."""
+        share = self.owners.owned.get((record.instance.service, record.instance.id))
+        # The operator has no entry in the identity table, and cannot be revoked.
+        owner = share.owner if share and share.owner in self.identities.by_name else ""
+        self.applied.evicted.append((record, owner))
 
     def declared(self, record: Record) -> tuple[Health, str]:
         """Return an instance's health and reason as set by its provider or an operator.

@@ -1,5 +1,8 @@
 """Remember the instances whose leases have expired, which consumers may call as a last resort.
 
+The table also has the instances of an agent whose session has expired. They are still registered,
+and are listed until the agent returns.
+
 An instance is forgotten after ``wire.EXPIRED_MS``, and as soon as calling it could be wrong:
 
 - It was drained or deregistered after its lease expired, or the identity that owned it was revoked.
@@ -143,7 +146,9 @@ class ExpiredInstances:
         async for change in cooperatively(changes):
             record, changed = change.record, key_of(change.record)
             if changed in table and change.revision > table[changed].revision:
-                gone.add(changed)
+                # The TTL checks behind a dead agent expire too, which reveals nothing new.
+                if (change.kind, record.health) != ("changed", "critical"):
+                    gone.add(changed)
             elif change.kind == "up":
                 gone.discard(changed)  # Earlier users of the address do not matter.
             if change.kind == "down" or record.suspect:

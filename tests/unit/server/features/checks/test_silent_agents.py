@@ -77,7 +77,11 @@ class Machines:
     def track(self, measure: Callable[[], int]) -> list[int]:
         """Return a list that receives a measurement after every log entry."""
         values: list[int] = []
-        self.node.observers.on_applied.append(lambda *_: values.append(measure()))
+
+        def record(*_: object) -> None:
+            values.append(measure())
+
+        self.node.observers.on_applied.append(record)
         return values
 
 
