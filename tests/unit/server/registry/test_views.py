@@ -128,7 +128,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
 }
 """Members whose result omits hidden entries."""
 
-TESTED_SEPARATELY = {"on_checks", "on_site_change", "lock_sessions.find"}
+TESTED_SEPARATELY = {"on_checks", "on_site_change", "lock_sessions.find", "awaits_providers"}
 TABLES = {
     "catalog": catalog_reader.CatalogReader,
     "services": catalog_reader.ServiceCounts,
@@ -144,7 +144,7 @@ SAME_FOR_ALL = {
     *("end_watch", "confirm_watch", "resume_watch"),
     *("catalog.now_ms", "catalog.mode", "catalog.spans_sites", "services.instance_count"),
     *("keys.revision_under", "keys.has_changed_under", "keys.nearest", "history.floor"),
-    "nodes.rank",
+    *("nodes.rank", "restore"),
     *(f"{table}.revision" for table in TABLES if table != "services"),
 }
 """Members that return no stored entry. Adding one here needs a security review."""
@@ -160,7 +160,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
     node = await open_node(NodeConfig(), on_fatal=print)
     other = Site("b", "", caught_up)
     other.cluster = "b"
-    other.update(1, {SECRET: {"i": other.row_of(RECORD)}})
+    other.update(1, {SECRET: {"i": other.row_of(RECORD)}}, {})
     registry = NodeRegistry(node, sites=Sites(node, "a", [other]))
     features = build_features(registry, Dialer(), None)
     try:
@@ -210,6 +210,16 @@ async def test_hidden_name_is_denied(member: str) -> None:
         for each in (view, view.at_site("b"), view.across_sites()):
             with pytest.raises(Denied):
                 await result_of(REFUSED[member], each)
+
+
+async def test_recent_restore_reveals_no_hidden_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with registry_with_secrets() as (_, view):
+        assert not view.awaits_providers(SECRET)
+
+        monkeypatch.setattr(type(view.restore), "is_recent", True)
+
+        with pytest.raises(Denied):
+            view.awaits_providers(SECRET)
 
 
 @pytest.mark.parametrize("member", OMITTED)
