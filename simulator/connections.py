@@ -26,7 +26,7 @@ class SimulatedConnection:
     def __init__(self, clock: Callable[[], Ns], session: SessionId, attachment: Attachment) -> None:
         self.session = session
         self.attachment = attachment
-        self.is_notified = False
+        self.is_notified = self.was_reset = False
         self._clock = clock
         self._opened = clock()
 

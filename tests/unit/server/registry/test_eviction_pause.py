@@ -39,7 +39,7 @@ class Provider:
     def __init__(self, cluster: "Cluster", session: str, node: str) -> None:
         self.cluster, self.session, self.node = cluster, session, node
         self.last_contact_ns = cluster.now_ns
-        self.is_silent = False
+        self.is_silent = self.was_reset = False
 
     def ping(self) -> None:
         if not self.is_silent:
@@ -50,7 +50,8 @@ class Provider:
 
     session_expired = session_moved
 
-    def close(self) -> None:
+    def close(self, *, was_reset: bool = False) -> None:
+        self.was_reset = was_reset
         sessions = self.cluster.nodes[self.node].sessions
         sessions.disconnected(self, self.session, self.cluster.now_ns)
 
@@ -370,11 +371,12 @@ def test_connections_lost_together_pause_eviction_unless_the_ports_are_closed(
     assert (cluster.usable("orders"), cluster.paused) == (kept, {kept})
 
 
-def test_connections_that_a_firewall_resets_one_by_one_are_kept() -> None:
+@pytest.mark.parametrize("port", ["open", "closed"])
+def test_connections_that_a_firewall_resets_one_by_one_are_kept(port: PortState) -> None:
     cluster = Cluster()
-    cluster.test_ports("open")
+    cluster.test_ports(port)
     for provider in cluster.provide("orders", 3):
-        provider.close()
+        provider.close(was_reset=True)
         cluster.run(3)
 
     cluster.run(30)

@@ -19,6 +19,7 @@ S = 1_000_000_000
 class Connection:
     def __init__(self) -> None:
         self.last_contact_ns = 0
+        self.was_reset = False
         self.pings = 0
         self.notifications: list[str] = []
 

@@ -191,6 +191,7 @@ class ConnectedClient(GrpcConnection):
         self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
+        self.was_reset = False
         self._in_flight = self._unread_bytes = 0
 
     # Connection lifecycle
@@ -204,8 +205,9 @@ class ConnectedClient(GrpcConnection):
         except Unavailable:
             self.close()
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+    def connection_lost(self, exc: Exception | None) -> None:
         is_broken, self.is_closed = not self.is_closed, True
+        self.was_reset = exc is not None
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._clients.open.discard(self)

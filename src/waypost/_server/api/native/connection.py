@@ -143,8 +143,9 @@ class NativeConnection(FramedConnection):
         if not self.eof_received():
             self.close()
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+    def connection_lost(self, exc: Exception | None) -> None:
         self._is_open, self.transport = False, None
+        self.was_reset = exc is not None
         self._held_back.clear()
         self._scheduler.call(self._release, Priority.INPUT)
 

@@ -66,6 +66,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "is_tls",
         "last_contact_ns",
         "transport",
+        "was_reset",
     )
 
     def __init__(self, clock: Callable[[], int]) -> None:
@@ -89,6 +90,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
         self.is_slow = False
+        self.was_reset = False
         self.last_contact_ns = clock()
         self.echoed = 0
         """The most recent nonzero ping id that the client returned in a PONG frame."""

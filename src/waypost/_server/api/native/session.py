@@ -149,6 +149,10 @@ class ConnectionSession:
     def last_contact_ns(self) -> int:
         return self._connection.last_contact_ns
 
+    @property
+    def was_reset(self) -> bool:
+        return self._connection.was_reset
+
     def ping(self) -> None:
         self._connection.ping()
 

@@ -51,7 +51,6 @@ class SilentPorts:
                     held = next(iter(queue))
                     del queue[held]
                     if (instance := self._instance_of(held)) is None:
-                        self._node.sessions.port_tested(held, "closed")
                         await asyncio.sleep(0)
                         continue
                     tests.add(test := group.create_task(self._test(held, instance)))

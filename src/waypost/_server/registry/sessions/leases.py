@@ -9,7 +9,8 @@ ends. ``eviction_pause`` can postpone the end of a lease.
 A broken connection does not prove that the provider has died, so the node tests the provider's
 port. If the port is closed, the session ends with its grace period. If it is open, the provider is
 merely silent, and has its whole lease to return. If the test has no result, the provider counts as
-silent only if others are silent too.
+silent only if others are silent too. A firewall that rejects packets imitates a closed port, but it
+resets connections, whereas a process that dies closes them.
 
 The log determines which node owns a session. After the log or an API changes a session, the next
 tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
@@ -57,8 +58,11 @@ This allowance prevents frequent rebuilds of a small heap.
 """
 
 
-PortState = Literal["open", "closed", "unknown"]
-"""Whether a provider's port accepts connections, refuses them, or could not be tested."""
+PortState = Literal["open", "closed", "filtered", "unknown"]
+"""Whether a provider's port accepts connections, refuses them, or could not be tested.
+
+A port is "filtered" if the refusal may come from a firewall.
+"""
 Find = Callable[[SessionId], Session | None]
 """A function that looks up a session in the catalog by id."""
 
@@ -69,6 +73,11 @@ class SessionConnection(Protocol):
     @property
     def last_contact_ns(self) -> int:
         """The time at which data was last received from the client."""
+        ...
+
+    @property
+    def was_reset(self) -> bool:
+        """Whether the connection has ended with an error, instead of being closed by the client."""
         ...
 
     def ping(self) -> None:
@@ -94,6 +103,7 @@ class SessionConnection(Protocol):
 
 class _LostConnection(NamedTuple):
     ttl_ns: int
+    was_reset: bool
     on_death: Callable[[], None] | None
 
 
@@ -291,7 +301,8 @@ class OwnedSessions:
         held = self._held.get(session)
         if held is None or held.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
-        held.connection, held.lost = None, _LostConnection(held.ttl_ns, on_death)
+        held.connection = None
+        held.lost = _LostConnection(held.ttl_ns, connection.was_reset, on_death)
         held.last_contact_ns = now_ns
         held.port = "closed" if self.test_port is None else "unknown"
         grace_ns = held.grace_ns
@@ -312,12 +323,15 @@ class OwnedSessions:
         """Record the state of a provider's port, and end the session if the provider has died."""
         if self._held.get(held.id) is not held or held.is_expiring or state == "unknown":
             return
-        # A port that was never open may be behind a firewall that rejects this node's packets.
-        has_died = state == "closed" and (held.lost is not None or held.port == "open")
+        was_closed_by_client = held.lost is not None and not held.lost.was_reset
+        if state == "closed" and not was_closed_by_client and held.port in ("unknown", "filtered"):
+            state = "filtered"
         held.port = state
-        if has_died and held.lost is not None and held.lost.on_death is not None:
+        if state != "closed":
+            return
+        if held.lost is not None and held.lost.on_death is not None:
             held.lost.on_death()
-        if has_died and not held.is_in_grace and self._pause.noticed_ns(held.id) is not None:
+        if not held.is_in_grace and self._pause.noticed_ns(held.id) is not None:
             self._expire(held, "lease expired: the provider's port is closed")
 
     def dismissed(self, connection: SessionConnection, session: str) -> None:
@@ -386,7 +400,9 @@ class OwnedSessions:
             if held.port == "open":  # A dying process may close its port after its connection.
                 self._request_test(held)
             self._push(held, held.deadline_ns)
-        elif held.port == "open" or (held.port == "unknown" and self._pause.may_keep(held.id)):
+        elif held.port in ("open", "filtered") or (
+            held.port == "unknown" and self._pause.may_keep(held.id)
+        ):
             held.ttl_ns = held.lost.ttl_ns
             self._push(held, now_ns)
         else:
