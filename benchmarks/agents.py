@@ -23,8 +23,8 @@ from benchmarks.servers import PYTHON, processor_s
 from benchmarks.tls import enforce, start_cluster
 from waypost._client.admin import read_status
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._server.agent.app import Agent, AgentConfig
-from waypost._server.features.checks.agent_sessions import SESSION_TTL_MS
 from waypost._server.transport.fd_limits import raise_files_max
 
 AGENTS = 200

@@ -230,9 +230,17 @@ class Unauthenticated(Unavailable):
 
     Set ``$WAYPOST`` to the connection string from ``waypost allow``, or send its token over HTTPS.
     The Python client keeps its cached data and retries, because its token file may be updated.
+
+    Attributes:
+        cluster: The id of the registry, if an up-to-date node has confirmed that it does not admit
+            the client. Otherwise, the id is "", and the error is no proof of a revocation.
     """
 
     code = "unauthenticated"
+
+    def __init__(self, message: str, *, cluster: str = "") -> None:
+        super().__init__(message)
+        self.cluster = cluster
 
 
 class TokenExpired(Unauthenticated):

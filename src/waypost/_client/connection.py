@@ -558,6 +558,8 @@ def error_of(fault: wire.Fault) -> WaypostError:
         return Invalid(fault.message, field=fault.field)
     if kind is TooStale and fault.field:
         return MissingSites(fault.message, fault.field)
+    if kind is Unauthenticated:
+        return Unauthenticated(fault.message, cluster=fault.field)
     if kind is Overloaded:
         return Overloaded(fault.message, retry_after=fault.retry_after)
     return kind(fault.message)

@@ -86,6 +86,11 @@ ALIVE: Final = "serfHealth"
 The session of an agent is a TTL check with this id. A machine without an agent has no stored check,
 and always counts as alive.
 """
+SESSION_TTL_MS: Final = 6_000
+"""The time without a report after which an agent's machine counts as dead.
+
+Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
+"""
 AGENT_SILENT: Final = "Agent is silent, but eviction is paused"
 """The output of an agent's session that has expired during an eviction pause.
 

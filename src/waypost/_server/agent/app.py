@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import time
 from pathlib import Path
 from typing import Final
@@ -26,6 +27,8 @@ from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import Network
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Invalid, Unauthenticated
+
+log = logging.getLogger("waypost.agent")
 
 REFRESH_S: Final = 1.0
 """How often the agent reads the default token again, and closes stalled connections."""
@@ -78,19 +81,28 @@ class Agent:
     async def start(self) -> None:
         """Start listening, and wait briefly for the session. Call ``stop`` even after an error.
 
+        An agent that has cached responses starts in spite of a failing disk or a refusal, because
+        its clients need those responses.
+
         Raises:
             OSError: A port or the data directory is unavailable.
             WaypostError: The registry rejects the agent's token, which has not merely expired.
         """
-        config, session = self._config, self.session
-        await self._journal.save()
+        config, session, cache = self._config, self.session, self._lookups.cache
+        try:
+            await self._journal.save()
+        except OSError as error:
+            if not cache:
+                raise
+            log.error("The agent cannot save its registrations (%s). Repair its --data-dir.", error)
         self.addresses["http"] = join_host_port(*await self._http.start())
         self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
         caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
         self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
-        if isinstance(session.refusal, Denied | Invalid | Unauthenticated):
+        self._lookups.honor_revocation()
+        if isinstance(session.refusal, Denied | Invalid | Unauthenticated) and not cache:
             raise session.refusal
 
     async def run_until(self, stopping: asyncio.Event) -> None:

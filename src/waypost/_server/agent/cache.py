@@ -9,7 +9,8 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -28,6 +29,11 @@ BYTES_MAX: Final = 10 << 20
 """The size of the cache, which fits the health entries of about 6,000 instances."""
 WRITE_BYTES_PER_S: Final = 256 << 10
 """The limit on the rate of writes to the file, so that a large cache does not keep a disk busy."""
+ABANDONED_S: Final = 3_600.0
+"""The time without a request after which an entry that cannot be refreshed is abandoned.
+
+A client that logs in regularly leaves such entries behind with each of its tokens.
+"""
 _ENTRY_BYTES: Final = 1_024
 """The approximate memory that an entry uses in addition to its subject and body."""
 _CHECKSUM_BYTES: Final = 4
@@ -61,7 +67,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     fetched_s: float = msgspec.field(default_factory=time.monotonic)
     used_s: float = msgspec.field(default_factory=time.monotonic)
     attempted_s: float = 0.0
-    """The time of the latest refresh that has left the entry in place, or 0."""
+    """The time of the latest refresh or attempt, or 0 if that is ``fetched_s``."""
 
     @property
     def key(self) -> Key:
@@ -70,6 +76,10 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     @property
     def share(self) -> tuple[bytes, bool]:
         return self.owner, self.is_minor
+
+    @property
+    def checked_s(self) -> float:
+        return self.attempted_s or self.fetched_s
 
     @property
     def size(self) -> int:
@@ -85,8 +95,8 @@ class _Saved(msgspec.Struct):
 class Cache:
     """A bounded set of entries.
 
-    A full cache drops the least recently used entry of its largest share, so a client that reads
-    many names displaces only its own entries.
+    A full cache first drops the abandoned entries. It then drops the least recently used entry of
+    its largest share, so a client that reads many names displaces only its own entries.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -100,13 +110,19 @@ class Cache:
         self._size = 0
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
-        self._has_failed = self._has_changed = False
+        self._has_failed = self._has_changed = self._has_revoked = False
         for entry in () if self._file is None else _load(self._file):
             self.put(entry)
         self._has_changed = False
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(list(self._entries.values()))
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def owned_by(self, owner: bytes) -> list[Entry]:
+        return [each for each in self._entries.values() if each.owner == owner]
 
     def can_refresh(self, entry: Entry) -> bool:
         """Return True if the entry has a request, and the token for that request is known."""
@@ -134,25 +150,31 @@ class Cache:
             entry.used_s = before.used_s
             self._count(before, -before.size)
         if entry.is_saved:
-            is_new = before is None or not before.is_saved
+            is_new = before is None or not before.is_saved or before.cluster != entry.cluster
             # Replies from upstream DNS servers differ every time, so they alone cause no write.
             is_different = before is not None and entry.request and before.body != entry.body
             self._has_changed |= bool(is_new or is_different)
         while self._size > BYTES_MAX:
-            ((largest, _),) = self._sizes.most_common(1)
-            self.drop(next(key for key, each in self._entries.items() if each.share == largest))
+            self.drop(self._least_valuable().key)
+
+    def _least_valuable(self) -> Entry:
+        entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
+        for entry in takewhile(lambda each: each.used_s < abandoned_s, entries):
+            if not self.can_refresh(entry):
+                return entry
+        ((largest, _),) = self._sizes.most_common(1)
+        return next(each for each in entries if each.share == largest)
 
     def drop(self, key: Key) -> None:
         if (entry := self._entries.pop(key, None)) is not None:
             self._count(entry, -entry.size)
             self._has_changed |= entry.is_saved
 
-    def revoke(self, owner: bytes | None = None) -> None:
-        """Drop the entries of one owner or of all, and let the next save happen without delay."""
-        for entry in self:
-            if owner in (None, entry.owner):
-                self.drop(entry.key)
-                self._next_save_s = 0.0
+    def revoke(self, entries: Iterable[Entry]) -> None:
+        """Drop entries, and remove them from the file at the next call of ``save``."""
+        for entry in entries:
+            self.drop(entry.key)
+            self._has_revoked |= entry.is_saved
 
     def _count(self, entry: Entry, size: int) -> None:
         self._size += size
@@ -167,39 +189,38 @@ class Cache:
         if self._saving is not None:  # A canceled call has left its write running.
             await asyncio.wait([self._saving])
         now_s = time.monotonic()
-        if (
-            self._file is None
-            or not self._has_changed
-            or not (is_last or now_s >= self._next_save_s)
-        ):
+        is_due = is_last or self._has_revoked or now_s >= self._next_save_s
+        if self._file is None or not (self._has_changed and is_due):
             return
         entries = [each for each in self._entries.values() if each.is_saved]
         content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries))
         self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
+        has_revoked, self._has_revoked = self._has_revoked, False
         self._saving = asyncio.get_running_loop().run_in_executor(
-            None, self._write, self._file, content
+            None, self._write, self._file, content, has_revoked
         )
         await asyncio.wait([self._saving])
 
-    def _write(self, file: Path, content: bytes) -> None:
+    def _write(self, file: Path, content: bytes, has_revoked: bool) -> None:
         try:
             replace_private(file, crc32(content).to_bytes(_CHECKSUM_BYTES) + content)
         except OSError as error:
             if not self._has_failed:
                 log.warning("The agent cannot save its cache (%s). Repair its --data-dir.", error)
             self._has_failed = self._has_changed = True
-            # The old file may have the entries of a revoked token.
-            with contextlib.suppress(OSError):
-                file.unlink()
+            if has_revoked:  # Otherwise, the old file is better than none.
+                with contextlib.suppress(OSError):
+                    file.unlink()
         else:
             self._has_failed = False
 
 
 def _load(file: Path) -> list[Entry]:
     """Read the saved entries, and convert their times to this process's clock."""
-    try:
+    with contextlib.suppress(OSError):
         for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
             unfinished.unlink()
+    try:
         with file.open("rb") as stream:
             checksum, content = stream.read(_CHECKSUM_BYTES), stream.read(2 * BYTES_MAX)
         if crc32(content).to_bytes(_CHECKSUM_BYTES) != checksum:

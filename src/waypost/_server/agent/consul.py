@@ -4,7 +4,7 @@ While no node can serve a request in time, the agent does the following:
 
 - A read gets the latest response for the same token, marked as stale. Reads of keys, sessions and
   events must allow stale data, because a lock holder relies on errors to learn of an outage.
-  A token that has expired still gets its cached responses.
+  A token that is refused, but not known to be revoked, still gets its cached responses.
 - A change to this machine's services and checks is added to the journal, as in Consul.
 - Any other request fails.
 
@@ -154,7 +154,8 @@ class ConsulProxy:
         if method != "GET":
             response = await self._write(path, request)
             if path == "/v1/acl/logout" and response.status_code == 200:
-                self._lookups.cache.revoke(self._key_of(request)[0])
+                stored = self._lookups.cache
+                stored.revoke(stored.owned_by(self._key_of(request)[0]))
             return response
         # A blocking query holds a connection to the node, so end it when the client leaves.
         task = asyncio.ensure_future(self._read(path, request, query))
@@ -239,7 +240,7 @@ class ConsulProxy:
         request = Request("GET", entry.request, token)
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
         response, is_usable = await self._fetch(_path_of(entry), request, is_stale=True)
-        if has_expired_token(response):
+        if response.status_code == 403:
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
             stored.drop(entry.key)  # The default token has been replaced.
@@ -254,10 +255,15 @@ class ConsulProxy:
         """Send a read, and cache the response. Return it, with False if the cache is preferable."""
         session, lookups = self._session, self._lookups
         key, changes, cluster = self._key_of(request), session.changes, session.cluster
+        is_current = session.has_current_node
         response = await self._forward(path, request)
         status = response.status_code
-        if status in (401, 403):
-            return response, self._honor_refusal(key, response, cluster)
+        if status == 403:
+            if has_expired_token(response):
+                lookups.cache.tokens.pop(key[0], None)
+            elif is_current:  # A node that lags may lack a new token or grant.
+                self._honor_refusal(key, response, cluster)
+            return response, False
         if status not in (200, 404) or not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
             return response, status < 500 and status != 429
         # Keys can hold secrets, so they reach the disk only if their reader can use the cache.
@@ -287,18 +293,16 @@ class ConsulProxy:
             lookups.cache.tokens[entry.owner] = request.token
         return response, is_stored
 
-    def _honor_refusal(self, key: cache.Key, response: BufferedResponse, cluster: str) -> bool:
-        """Drop the entries that a token may no longer read. Return False if it keeps them."""
+    def _honor_refusal(self, key: cache.Key, response: BufferedResponse, cluster: str) -> None:
+        """Drop the entries that a token may no longer read."""
         stored = self._lookups.cache
-        if has_expired_token(response):
-            stored.tokens.pop(key[0], None)
-            return False
-        if (entry := self._lookups.protected(key)) is not None and entry.cluster != cluster:
-            return False  # A backup lacks the newer tokens, and their holders need time to log in.
-        if response.body.startswith(UNKNOWN_ACL.encode()):
-            stored.revoke(key[0])
-        stored.drop(key)
-        return True
+        entries = stored.owned_by(key[0])
+        if not response.body.startswith(UNKNOWN_ACL.encode()):
+            entries = [each for each in entries if each.key == key]
+        if not any(each.cluster == cluster for each in entries):
+            # A restored backup can predate the token or its grant, so keep the lookups.
+            entries = [each for each in entries if each.is_minor]
+        stored.revoke(entries)
 
     async def _forward(self, path: str, request: Request) -> BufferedResponse:
         """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""

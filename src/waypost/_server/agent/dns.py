@@ -175,11 +175,9 @@ class DnsProxy:
                 lookups.cache.drop(of_reply)
             return response.reply
         if cached is not None and not response.copy:
-            entry.body, entry.counters, entry.is_minor = (
-                cached.body,
-                cached.counters,
-                cached.is_minor,
-            )
+            entry.body, entry.counters = cached.body, cached.counters
+            # The digest omits the addresses of CNAME targets, so the copy still needs refreshes.
+            entry.is_minor, entry.attempted_s = cached.is_minor, cached.checked_s
         else:
             answer = decode_copy(response.copy).answer
             entry.body, entry.is_minor = response.copy, not answer.items

@@ -175,6 +175,11 @@ class Journal:
                 entry.confirmed = 0
                 self._entries[entry.key] = entry
 
+    @property
+    def cluster(self) -> str:
+        """The id of the latest registry that has accepted the agent, or "" if none has."""
+        return self._session.rpartition(":")[0]
+
     def mark(self) -> int:
         """Return a position that is after all confirmations so far."""
         return next(self._events)

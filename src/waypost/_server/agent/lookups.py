@@ -4,7 +4,7 @@
 - During an outage and shortly after it, a worse response does not replace a cached one.
 - An entry is refreshed in the background when its service has changed, so that a name which was
   looked up long before an outage does not resolve to the instances of an earlier deployment.
-- Only a revocation empties the cache. An expired login is an outage like any other.
+- Only a confirmed revocation empties the cache. Any other failed login is an outage.
 """
 
 import asyncio
@@ -57,9 +57,13 @@ class Lookups:
 
     def find(self, key: Key) -> Entry | None:
         """Return the entry for a client's request."""
-        if self._session.is_revoked:
-            self.cache.revoke()
+        self.honor_revocation()
         return self.cache.use(key)
+
+    def honor_revocation(self) -> None:
+        """Empty the cache if the agent's access has been revoked."""
+        if self._session.is_revoked:
+            self.cache.revoke(self.cache)
 
     def store(self, entry: Entry, is_empty: Callable[[Entry], bool] | None = None) -> bool:
         """Store a node's response. Return False instead if the cached one is more credible.
@@ -67,7 +71,7 @@ class Lookups:
         That can apply only to a lookup, for which ``is_empty`` must return True if a response has
         no usable instance.
         """
-        if is_empty is not None and (old := self.protected(entry.key)) and not is_empty(old):
+        if is_empty is not None and (old := self._protected(entry.key)) and not is_empty(old):
             has_lost_data = entry.cluster != old.cluster or entry.revision < old.revision
             if has_lost_data or is_empty(entry):
                 return False
@@ -75,7 +79,7 @@ class Lookups:
             self.cache.put(entry)
         return True
 
-    def protected(self, key: Key) -> Entry | None:
+    def _protected(self, key: Key) -> Entry | None:
         """Return an entry if it predates the end of an outage that is current or very recent."""
         session, entry = self._session, self.cache.get(key)
         if entry is None or session.refusal is not None:
@@ -127,8 +131,7 @@ class Lookups:
             await self._save(is_last=False)
 
     async def _save(self, *, is_last: bool) -> None:
-        if self._session.is_revoked:
-            self.cache.revoke()
+        self.honor_revocation()
         await self.cache.save(is_last=is_last)
 
     async def keep_current(self, refresh: Refresh) -> None:
@@ -169,18 +172,13 @@ class Lookups:
         changes, cache = self._session.changes, self.cache
         shares = defaultdict[object, list[Entry]](list)
         old: list[Entry] = []
-        for entry in cache:
+        for entry in sorted(cache, key=lambda each: each.checked_s):
             if now_s - entry.used_s > UNUSED_S:
                 cache.drop(entry.key)
             elif not cache.can_refresh(entry):
                 continue
             elif entry.stamp != stamp_of(changes, entry.counters):
                 shares[entry.share].append(entry)
-            elif now_s - _checked_s(entry) > AGE_S_MAX:
+            elif now_s - entry.checked_s > AGE_S_MAX:
                 old.append(entry)
-        turns = zip_longest(*(sorted(each, key=_checked_s) for each in shares.values()))
-        return [*filter(None, chain(*turns)), *sorted(old, key=_checked_s)[:1]]
-
-
-def _checked_s(entry: Entry) -> float:
-    return entry.attempted_s or entry.fetched_s
+        return [*filter(None, chain(*zip_longest(*shares.values()))), *old[:1]]

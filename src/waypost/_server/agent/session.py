@@ -3,7 +3,7 @@
 The client library's ``Channel`` chooses the node and fails over. The agent is in one of these
 states:
 
-- *Disconnected*: no node responds or the login has expired, so reads come from the cache.
+- *Disconnected*: no node responds or the login fails, so reads come from the cache.
 - *Connected*: a node responds and serves reads, but it may have no quorum.
 - *In sync*: the session is open and the registry has all registrations.
 """
@@ -22,6 +22,7 @@ from waypost._client.login import UnreadableJwt
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.agent.checks import LocalChecks
@@ -120,9 +121,19 @@ class AgentSession:
 
     @property
     def is_revoked(self) -> bool:
-        """Whether the registry has refused the agent's token or JWT, and not for its age."""
-        refusal = _unless_expired(self._channel.refusal) or self.refusal
-        return isinstance(refusal, Denied | Unauthenticated)
+        """Whether the registry that has accepted the agent confirms that it no longer does.
+
+        A refusal by another registry proves nothing, because a backup can predate the agent.
+        """
+        cluster = self.cluster if isinstance(self.refusal, Denied) else ""
+        if isinstance(refusal := self._channel.refusal, Unauthenticated):
+            cluster = refusal.cluster
+        return bool(cluster) and self._journal.cluster in ("", cluster)
+
+    @property
+    def has_current_node(self) -> bool:
+        """Whether the node has all earlier writes, as its response to the first report shows."""
+        return bool(self._digest or self.refusal)
 
     @property
     def outage_s(self) -> float:
@@ -160,6 +171,7 @@ class AgentSession:
     def connected(self, connection: Connection) -> None:
         self._close_tunnels()
         self._digest, self.refusal = b"", None
+        connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
         if is_loopback(self.address) and not self._advertise:
             self.address = connection.welcome.public_host or self.address

@@ -5,6 +5,7 @@ import pytest
 
 from tests.support.node_fixtures import server  # noqa: F401
 from tests.support.nodes import LocalServer
+from tests.support.sites import network  # noqa: F401
 from tests.support.tcp import Relay, relay_to
 from waypost._server.agent import consul, lookups, session
 

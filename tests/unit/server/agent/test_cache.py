@@ -1,12 +1,20 @@
 """Tests for the bounds and the file of an agent's cache."""
 
+import errno
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from waypost._server.agent import cache
 from waypost._server.agent.cache import FILE, Cache, Entry
+from waypost._server.pki import private_files
+
+
+def fill_disk(*_: object) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
 
 
 def entry(owner: bytes, subject: bytes, **fields: Any) -> Entry:
@@ -23,6 +31,17 @@ def test_flood_displaces_only_its_own_share(monkeypatch: pytest.MonkeyPatch) -> 
 
     assert sum(each.size for each in stored) <= 10_000
     assert [each.owner for each in stored if each.subject == b"web"] == [b"modest", b"greedy"]
+
+
+def test_earlier_tokens_do_not_displace_current_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    stored, long_ago_s = Cache(None), time.monotonic() - 2 * cache.ABANDONED_S
+    for name in (b"web", b"db"):
+        stored.put(entry(cache.DNS_OWNER, name, request=name, used_s=long_ago_s))
+    for number in range(20):
+        stored.put(entry(b"token %d" % number, b"web", request=b"web", used_s=long_ago_s))
+
+    assert [each.subject for each in stored if each.owner == cache.DNS_OWNER] == [b"web", b"db"]
 
 
 def test_token_is_forgotten_with_its_last_entry() -> None:
@@ -46,6 +65,31 @@ async def test_damaged_file_is_ignored(tmp_path: Path) -> None:
     for damaged in (b"", whole[:-1], whole.replace(b"web", b"wex")):
         file.write_bytes(damaged)
         assert not list(Cache(tmp_path))
+
+
+async def test_full_disk_keeps_the_old_file_until_a_revocation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = Cache(tmp_path)
+    stored.put(entry(b"owner", b"web"))
+    await stored.save()
+    monkeypatch.setattr(private_files, "write_at", fill_disk)
+
+    stored.put(entry(b"owner", b"db"))
+    await stored.save(is_last=True)
+    assert len(list(Cache(tmp_path))) == 1
+    stored.revoke(stored.owned_by(b"owner")[:1])
+    await stored.save()
+    assert not (tmp_path / FILE).exists()
+
+
+async def test_confirmation_by_a_restored_registry_is_saved(tmp_path: Path) -> None:
+    stored = Cache(tmp_path)
+    for cluster in ("old", "new"):
+        stored.put(replace(entry(b"owner", b"web"), cluster=cluster))
+        await stored.save(is_last=True)
+
+    assert [each.cluster for each in Cache(tmp_path)] == ["new"]
 
 
 async def test_failed_save_is_repeated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,18 +1,25 @@
 """Test that an agent's cache survives an expired login, but not a revocation."""
 
+import asyncio
+import contextlib
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._protocol.identities import Grants, sha256_of
-from waypost._server.agent import app
+from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from waypost._protocol.credentials import SECRET_BYTES
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._server.agent import app, lookups
 from waypost._server.agent.cache import FILE, Cache
+from waypost._server.cluster.restore import restore
 from waypost.errors import Unauthenticated
 
 pytestmark = pytest.mark.usefixtures("no_hold")
@@ -162,3 +169,143 @@ async def test_new_default_token_takes_over_lookups_and_pending_registrations(
         )
         relay.cut()
         await look_up(agent, "")
+
+
+async def save_cache(server: LocalServer, own: str, token: str, data_dir: Path) -> None:
+    async with running(connection_string_for(server, own), data_dir=data_dir) as agent:
+        await look_up(agent, token)
+
+
+@contextlib.asynccontextmanager
+async def restored(backup: bytes, tmp_path: Path, old: LocalServer) -> AsyncIterator[LocalServer]:
+    """Run a registry that has the fingerprint of ``old``, and the contents of a backup."""
+    assert old.node.keys.present is not None
+    (tmp_path / "backup").write_bytes(backup)
+    restore(tmp_path / "backup", tmp_path / "new", name="local", secret=old.node.keys.present.text)
+    async with running_server(secured_config(tmp_path / "new"), dns_port=0) as server:
+        yield server
+
+
+async def back_up(server: LocalServer) -> bytes:
+    headers = bearer(await allow(server, "admin", admin=True))
+    return (await server.request("/api/v1/snapshot", headers=headers)).content
+
+
+@pytest.mark.parametrize("lacks", ["token", "grant"])
+async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
+    server: LocalServer, tmp_path: Path, lacks: str
+) -> None:
+    if lacks == "grant":
+        await administer(server, "allow", "m1", Grants(resolve=("*",)), sha256_of(TOKEN))
+    backup, grants = await back_up(server), Grants(resolve=("*",), agent=("m1",))
+    await administer(server, "allow", "m1", grants, sha256_of(TOKEN), replaces=True)
+    await save_cache(server, TOKEN, TOKEN, tmp_path)
+
+    async with (
+        restored(backup, tmp_path, server) as after,
+        running(connection_string_for(after, TOKEN), data_dir=tmp_path) as agent,
+    ):
+        await wait_until(lambda: agent.agent.session.refusal, "the agent is refused")
+        await look_up(agent, TOKEN)
+
+
+async def test_client_keeps_only_its_lookups_if_a_backup_predates_its_token(
+    server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lookups, "SETTLE_S", 0)
+    own, known = await allow(server, "m1", agent=("m1",)), await allow(server, "known")
+    backup, token = await back_up(server), await allow(server, "shop", keys=("key",))
+    async with (
+        running(through(relay, server, own)) as agent,
+        restored(backup, tmp_path, server) as after,
+    ):
+        for each in (token, known):
+            await look_up(agent, each)
+        await agent.get("kv/key?stale", 404, token)
+        relay.switch(after.native_address)
+        session = agent.agent.session
+        await wait_until(
+            lambda: session.cluster == after.node.cluster and session.is_in_sync, "the agent moves"
+        )
+
+        await agent.get("kv/key?stale", 403, token)
+        assert HOST in (await agent.get(PATH, token=token)).text
+        await agent.get("catalog/services", token=known)
+        await administer(after, "revoke", "known")
+        await agent.get(PATH, 403, known)
+
+
+async def test_node_that_may_lag_cannot_revoke_the_agent(
+    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = await allow(server, "m1", agent=("m1",))
+    await save_cache(server, own, own, tmp_path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(server.node.freshness, "age_ms", lambda: 60_000)
+        async with running(connection_string_for(server, TOKEN), data_dir=tmp_path) as agent:
+            await wait_until(lambda: agent.agent.session.refusal, "the agent is refused")
+            await look_up(agent, own)
+            patch.undo()
+            await wait_until(lambda: not list(agent.agent._lookups.cache), "the cache is empty")
+
+
+@pytest.mark.parametrize("lacks", ["client token", "agent grant"])
+async def test_connected_node_revokes_nothing_until_it_has_caught_up(
+    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks: str
+) -> None:
+    own, token = await allow(server, "m1", agent=("m1",)), await allow(server, "shop")
+    await save_cache(server, own, token, tmp_path)
+    if lacks == "client token":
+        await administer(server, "revoke", "shop")
+    else:
+        await administer(server, "allow", "m1", Grants(), sha256_of(own), replaces=True)
+    is_waiting, has_caught_up = asyncio.Event(), asyncio.Event()
+
+    async def barrier() -> None:
+        is_waiting.set()
+        await has_caught_up.wait()
+
+    monkeypatch.setattr(server.node, "barrier", barrier)
+    monkeypatch.setattr(app, "HOLD_S", 0)
+
+    async with running(connection_string_for(server, own), data_dir=tmp_path) as agent:
+        session = agent.agent.session
+        await wait_until(lambda: is_waiting.is_set() or session.refusal, "the agent reports")
+        await look_up(agent, token)
+        has_caught_up.set()
+        await wait_until(lambda: session.is_in_sync or session.refusal, "the node catches up")
+        await agent.get(PATH, 403 if lacks == "client token" else 500, token)
+
+
+async def test_invalid_jwt_is_an_outage_until_its_rule_is_removed(
+    server: LocalServer, tmp_path: Path
+) -> None:
+    (keys := tmp_path / "jwks").write_text(jwks(KEY))
+    await administer(
+        server, "trust", rule=replace(RULE, grants=Grants(agent=("m1",)), jwks_file=str(keys))
+    )
+    (file := tmp_path / "jwt").write_text(signed())
+    token = await allow(server, "shop")
+    await save_cache(server, f"jwt:{file}", token, tmp_path)
+
+    file.write_text(signed(nbf=time.time() + 600))
+    async with running(connection_string_for(server, f"jwt:{file}"), data_dir=tmp_path) as agent:
+        await wait_until(lambda: "is invalid" in agent.agent.session.problem, "the login fails")
+        await look_up(agent, token)
+        await administer(server, "distrust", RULE.name)
+        await wait_until(lambda: not list(agent.agent._lookups.cache), "the cache is empty")
+
+
+async def test_damaged_token_file_is_no_revocation(
+    server: LocalServer, relay: Relay, tmp_path: Path
+) -> None:
+    own, file = await allow(server, "m1", agent=("m1",)), tmp_path / "token"
+    file.write_text(through(relay, server, own))
+    async with running(f"@{file}") as agent:
+        await look_up(agent, own)
+        file.write_text(through(relay, server, token_of(bytes(SECRET_BYTES))[:-1]))
+        relay.cut()
+
+        await wait_until(lambda: "typo" in agent.agent.session.problem, "the file is read")
+        await look_up(agent, own)

@@ -1,26 +1,34 @@
 """Test that lookups through an agent work during and after an outage."""
 
 import asyncio
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import dns.asyncquery
 import dns.message
 import dns.rrset
 import pytest
+from dns.rcode import NOERROR, NXDOMAIN
 
 from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
+from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
+from tests.unit.server.agent.test_cache import fill_disk
+from waypost._client.failover import search_wait_ms
+from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import app, consul, lookups
 from waypost._server.agent import dns as agent_dns
-from waypost._server.agent.cache import FILE
+from waypost._server.agent.cache import DNS_OWNER, FILE
 from waypost._server.api.consul.call import Call
 from waypost._server.api.dns.forwarder import Forwarder
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.pki import private_files
 from waypost.errors import CutOff
 
 pytestmark = pytest.mark.usefixtures("no_hold")
@@ -138,6 +146,95 @@ async def test_restarted_agent_serves_its_saved_cache(
         assert await hosts(agent) == [OLD]
         await agent.get("catalog/services", token="secret-token")
         await agent.get("catalog/services", 500, token="another")
+
+
+async def test_agent_with_a_cache_starts_on_a_full_disk(
+    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await server.register("web", "old", host=OLD)
+    async with running(server.native_address, data_dir=tmp_path) as agent:
+        await agent.wait_for_sync()
+        await hosts(agent)
+    monkeypatch.setattr(private_files, "write_at", fill_disk)
+    monkeypatch.setattr(app, "HOLD_S", 0)
+
+    async with relay_to() as nowhere:
+        async with running(nowhere.address, data_dir=tmp_path) as agent:
+            assert await hosts(agent) == [OLD]
+        with pytest.raises(OSError, match="No space"):
+            async with running(nowhere.address, data_dir=tmp_path / "new"):
+                pass
+
+
+async def test_search_for_a_quorum_fits_into_the_session(agent: RunningAgent) -> None:
+    connection = agent.agent.session.connection
+    assert connection is not None
+
+    assert search_wait_ms(100, connection.lease_ms, 1) <= SESSION_TTL_MS / 2
+
+
+async def test_every_kind_of_lookup_is_refreshed_and_survives_an_outage(
+    network: SiteNetwork,
+) -> None:
+    b = await network.site("b")
+    a = await network.site("a", b=b.native_address)
+    relay = await network.relay(a)
+    paths = (
+        "health/service/far?passing",
+        "health/service/far?passing&dc=b",
+        "health/service/far.b",
+        "catalog/service/far?dc=b",
+        "health/service/web?tag=blue&near=_agent",
+        "health/service/web?filter=Service.Port!=1&cached",
+    )
+    names = ("far.service.consul", "far.service.b.consul", "blue.web.service.consul")
+    questions = [
+        *((name, kind) for name in names for kind in ("A", "SRV")),
+        ("_web._blue.service.consul", "SRV"),
+    ]
+
+    async def register(host: str) -> None:
+        await b.register("far", "far", host=host)
+        await a.register("web", "web", host=host, tags=("blue",))
+        await a.registry.unfiltered.at_site("b").barrier()
+
+    async def ask(name: str, kind: str, send: Any = dns.asyncquery.udp) -> dns.message.Message:
+        host, port = split_host_port(agent.agent.addresses["dns"])
+        reply: dns.message.Message
+        reply = await send(dns.message.make_query(name, kind), host, port=port, timeout=10)
+        return reply
+
+    async def expect(host: str, send: Any) -> None:
+        for path in paths:
+            assert host in (await agent.get(path)).text, path
+        for question in questions:
+            assert host in (await ask(*question, send)).to_text(), question
+        for name, kind, code in (("db", "A", NXDOMAIN), ("web", "AAAA", NOERROR)):
+            reply = await ask(f"{name}.service.consul", kind, send)
+            assert (reply.rcode(), len(reply.answer), len(reply.authority)) == (code, 0, 1)
+
+    await register(OLD)
+    async with running(relay.address) as agent:
+        await agent.wait_for_sync()
+        await expect(OLD, dns.asyncquery.udp)
+        await register(NEW)
+        cache, old = agent.agent._lookups.cache, (OLD.encode(), socket.inet_aton(OLD))
+        await wait_until(
+            lambda: not any(form in each.body for each in cache for form in old), "the refreshes"
+        )
+        await cut(relay, agent)
+
+        for send in (dns.asyncquery.udp, dns.asyncquery.tcp):
+            await expect(NEW, send)
+
+
+async def test_lookups_do_not_postpone_the_refresh_of_a_dns_answer(agent: RunningAgent) -> None:
+    """The digest that a lookup confirms does not cover the addresses of CNAME targets."""
+    cache = agent.agent._lookups.cache
+    (before,) = cache.owned_by(DNS_OWNER)
+    await agent.lookup(NAME)
+
+    assert [each.checked_s for each in cache.owned_by(DNS_OWNER)] == [before.checked_s]
 
 
 async def test_unused_entries_follow_a_deployment(

@@ -238,7 +238,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         fault = wire.Fault(
             error.code,
             error.message,
-            getattr(error, "field", ""),
+            error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", ""),
             getattr(error, "retry_after", 0.0),
         )
         self.send(wire.FAULT, frame_id, wire.encode(fault))

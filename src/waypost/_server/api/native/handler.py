@@ -41,7 +41,13 @@ from waypost._server.features.container import Features
 from waypost._server.features.traffic.reports import validate_report
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    PROTOCOL,
+    Principal,
+    not_admitted,
+    principal_of,
+)
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
@@ -367,7 +373,6 @@ class RequestHandler:
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind == wire.AGENT_REPORT:
             report, agents = _bounded(wire.decode_agent_report(body)), self._features.agents
-            self._require(kind, RUN_AGENT, report.name)
             self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
         else:
             query = _bounded(wire.decode_agent_query(body))
@@ -434,10 +439,12 @@ class RequestHandler:
             )
         try:
             self._principal = self._connection.client_info.identify(hello.token)
+        except TokenExpired:
+            raise
         # Raise Unauthenticated instead of Denied, so that the client keeps its cache and waits for
         # a new token.
-        except Denied as error:
-            raise Unauthenticated(error.message) from None
+        except (Denied, Unauthenticated) as error:
+            raise not_admitted(self._node, error.message) from None
         self.session.principal = self._principal
         self._update_views()
         self.is_handshake_done = True

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, match_subject
+from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
 from waypost.errors import Overloaded, TokenExpired, Unauthenticated, Unavailable
@@ -64,9 +65,10 @@ class TrustedIssuers:
             Overloaded: ``sender`` has sent too many invalid JWTs.
         """
         rules = sorted(self._node.catalog.identities.rules.items())
-        refusal: Unauthenticated | Unavailable = Unauthenticated(
+        refusal: Unauthenticated | Unavailable = not_admitted(
+            self._node,
             "No trust rule matches the issuer and the subject of the JWT. Ask an admin to check "
-            "'waypost trust list'."
+            "'waypost trust list'.",
         )
         if not rules or len(text) > JWT_CHARS_MAX:
             raise refusal

@@ -29,6 +29,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.health_checks import (
     ALIVE,
     BY_AGENT,
+    SESSION_TTL_MS,
     Check,
     CheckState,
     NodeEntry,
@@ -40,18 +41,13 @@ from waypost._protocol.health_checks import (
 )
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require_request
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
 from waypost.model import Revision, ServiceName
 
-SESSION_TTL_MS: Final = 6_000
-"""The time without a report after which an agent's machine counts as dead.
-
-Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
-"""
 REMOVE_AFTER_MS: Final = 72 * 3_600_000
 """How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
 RUN_AGENT: Final = "run the agent of"
@@ -110,10 +106,12 @@ class AgentOperations:
     async def report(self, report: wire.AgentReport) -> wire.AgentState:
         """Store an agent's results, renew its session, and return the entries of its machine."""
         node = self._node
-        validate_node(NodeEntry(report.name, report.address))
         if not report.digest:
-            # The agent forgets the registrations that the response omits, so do not lag behind.
+            # The agent forgets the registrations that the response omits, and deletes its cache if
+            # it is denied, so do not lag behind.
             await node.barrier()
+        require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
+        validate_node(NodeEntry(report.name, report.address))
         session = self._require_free_name(report)
         is_alive = is_live_agent(session)
         if not is_alive:  # A machine that returns must not show its old results as current.

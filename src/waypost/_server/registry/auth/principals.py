@@ -45,6 +45,7 @@ from waypost._server.catalog.permissions import (
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Owner
@@ -78,6 +79,14 @@ class IdentityExpired(TokenExpired):
         )
         super().__init__(f"The token of {name!r} has expired. {fix}")
         self.name = name
+
+
+def not_admitted(node: Node, message: str) -> Unauthenticated:
+    """Build the error for a client that the catalog does not admit.
+
+    A node that lags may lack a new token or trust rule, so it does not confirm the error.
+    """
+    return Unauthenticated(message, cluster=node.cluster if node.age_ms <= CUT_OFF_MS else "")
 
 
 class Principal:
