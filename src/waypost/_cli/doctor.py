@@ -441,7 +441,14 @@ async def check_members(
     others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
     seen += await asyncio.gather(*others)
     security = dict.fromkeys(finding for each in seen for finding in each.security)
-    return [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
+    findings = [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
+    if any(each.status for each in seen):
+        text = (
+            "Only the calls that Python consumers have reported to a running node were checked. "
+            "Run 'waypost top' to see which services have reports."
+        )
+        findings.append(Finding("calls", "note", text))
+    return findings
 
 
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
@@ -627,4 +634,4 @@ def _judge_problems(status: NodeStatus) -> list[Finding]:
         )
         for problem in status.problems
     ]
-    return findings or [Finding(check, "good", "The node reports no problems.")]
+    return findings or [Finding(check, "good", "The node reports no problems to this client.")]

@@ -85,6 +85,8 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
     )
     if now.with_bad_calls is not None:
         counts += f", {now.with_bad_calls} with bad calls"
+    if now.without_reports:
+        counts += f", {now.without_reports} without reports"
     head = f"{output.time_text(status.wall_ms)}  {status.engine}"
     if now.quorum:
         head += f", quorum {now.quorum} of {len(status.members)}"

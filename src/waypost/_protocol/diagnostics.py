@@ -247,6 +247,8 @@ class Overview(msgspec.Struct, frozen=True):
     """
     is_traffic_collected: bool = True
     """False if the node runs with ``--no-traffic``."""
+    without_reports: int = 0
+    """The number of matching services about whose calls nothing is known."""
 
 
 class BackupSchedule(msgspec.Struct, frozen=True):

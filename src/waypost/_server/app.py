@@ -140,7 +140,7 @@ def build_features(
     node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
 
     RefusedLogins(registry, issuers)
-    registry.metrics.add(Monitor(node, traffic).agents.metrics)
+    registry.metrics.add(Monitor(node, registry.unfiltered, traffic).agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,

@@ -174,6 +174,7 @@ def test_exit_code_matches_findings_for_a_running_node(cli: Cli, tmp_path: Path)
     findings = {each["check"]: each for each in result.json["findings"]}
     assert findings["member local"]["state"] in ("good", "poor")
     assert findings["leader"]["what"] == "local"
+    assert findings["calls"]["state"] == "note"
     assert str(node.process.pid) in findings["data"]["what"]
     bad = [each for each in result.json["findings"] if each["state"] == "bad"]
     assert (result.code, result.json["well"]) == ((5, False) if bad else (0, True))

@@ -2,7 +2,8 @@
 
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
-from waypost._protocol.traffic import Counts
+from tests.system.contract.engines import REPLICATED, on
+from waypost._protocol.traffic import CallCounts, Counts, TrafficReport
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost.model import Instance
 
@@ -37,3 +38,28 @@ async def test_every_node_learns_of_an_overdue_instance(cluster: Cluster, servic
             return "one" in other.report("", service, "two")
 
         await wait_until(has_learned)
+
+
+@on(REPLICATED)
+async def test_failing_calls_are_reported_by_every_node_and_without_a_quorum(
+    faulty: Cluster, service: str
+) -> None:
+    first = faulty.up[faulty.names[0]]
+    await first.registry.register(Instance(service, "one", "127.1.0.1", 8000), ttl_ms=0)
+
+    def is_failing(name: str) -> bool:
+        problems = faulty.status(name).problems
+        return any(each.kind == "CallsFailing" and service in each.message for each in problems)
+
+    def report(counts: CallCounts) -> None:
+        first.features.traffic.report("shop", TrafficReport("shop", 1, {}, {service: counts}))
+
+    report(CallCounts(0, 9))
+    await wait_until(lambda: all(map(is_failing, faulty.names)))
+    report(CallCounts(100, 0))
+    await wait_until(lambda: not any(map(is_failing, faulty.names)))
+
+    await faulty.cut_off(faulty.names[0])
+    report(CallCounts(0, 1_000))
+    await wait_until(lambda: is_failing(faulty.names[0]))
+    report(CallCounts(10**6, 0))  # The next test shares these nodes.

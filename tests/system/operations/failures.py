@@ -320,19 +320,21 @@ def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
 
 
 @causes("CallsFailing", "error")
-def call_service_without_instances(lab: Lab) -> Iterator[NodeProcess]:
-    node = lab.single()
-    lab.keep_calling(node.address, "orders", lambda: False)
-    yield node
+def fail_all_calls(lab: Lab) -> Iterator[NodeProcess]:
+    node, is_repaired = lab.single(), threading.Event()
     lab.register(node, "orders")
+    lab.keep_calling(node.address, "orders", lambda: not is_repaired.is_set())
+    yield node
+    is_repaired.set()
 
 
 @causes("CallsDisputed", "warning")
 def fail_calls_of_one_identity(lab: Lab) -> Iterator[NodeProcess]:
     node, is_repaired = lab.secured(), threading.Event()
     lab.register(node, "orders")
-    shop, web = (lab.run(node, "allow", name, "--resolve", "*")[1] for name in ("shop", "web"))
-    lab.keep_calling(shop.strip(), "orders", lambda: False)
+    *others, web = (lab.run(node, "allow", name, "--resolve", "*")[1] for name in ("a", "b", "web"))
+    for other in others:
+        lab.keep_calling(other.strip(), "orders", lambda: False)
     lab.keep_calling(web.strip(), "orders", lambda: not is_repaired.is_set())
     yield node
     is_repaired.set()

@@ -3,7 +3,7 @@
 import json
 import re
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -40,25 +40,26 @@ def scrape(lab: Lab) -> dict[str, str]:
     return series
 
 
+def fire_exactly(
+    values: dict[str, str], folder: Path, kinds: Iterable[str], ignored: Iterable[str] = ()
+) -> bool:
+    """Return True if exactly these alerts fire when the metrics last for two days."""
+    series = [{"series": name, "values": f"{value}x50"} for name, value in values.items()]
+    labels = f'alertstate="firing",alertname!~"Waypost({"|".join(ignored)})"'
+    firing = {
+        "expr": f"group by (alertname) (ALERTS{{{labels}}})",
+        "eval_time": "48h",
+        "exp_samples": [{"labels": f'{{alertname="Waypost{k}"}}', "value": 1} for k in kinds],
+    }
+    test = {"interval": "1h", "input_series": series, "promql_expr_test": [firing]}
+    (path := folder / "test.yml").write_text(
+        json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]})
+    )
+    return subprocess.run(["promtool", "test", "rules", path], check=False).returncode == 0
+
+
 def alerts_are(lab: Lab, ignored: set[str], *kinds: str) -> Callable[[], bool]:
-    """Return a check that exactly these alerts fire if the current metrics last for two days."""
-
-    def check() -> bool:
-        series = [{"series": name, "values": f"{value}x50"} for name, value in scrape(lab).items()]
-        labels = f'alertstate="firing",alertname!~"Waypost({"|".join(ignored)})"'
-        firing = {
-            "expr": f"group by (alertname) (ALERTS{{{labels}}})",
-            "eval_time": "48h",
-            "exp_samples": [{"labels": f'{{alertname="Waypost{k}"}}', "value": 1} for k in kinds],
-        }
-        test = {"interval": "1h", "input_series": series, "promql_expr_test": [firing]}
-        path = lab.folder / "test.yml"
-        path.write_text(
-            json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]})
-        )
-        return subprocess.run(["promtool", "test", "rules", path], check=False).returncode == 0
-
-    return check
+    return lambda: fire_exactly(scrape(lab), lab.folder, kinds, ignored)
 
 
 def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
@@ -149,9 +150,33 @@ def test_harm_to_consumers_raises_an_alert_within_a_minute(tmp_path: Path) -> No
     subprocess.run(["promtool", "test", "rules", path], check=True)
 
 
+@pytest.mark.parametrize(
+    ("suspects", "paused", "expected"),
+    [
+        (2, 1, ["EvictionPaused"]),
+        (0, 1, ["EvictionPaused", "ServiceDown"]),
+        (2, 0, ["ServiceDown"]),
+    ],
+)
+def test_service_is_down_unless_a_pause_keeps_its_instances(
+    suspects: int, paused: int, expected: list[str], tmp_path: Path
+) -> None:
+    series = {
+        'waypost_service_pickable{job="waypost",instance="a",service="orders"}': 0,
+        'waypost_service_instances{job="waypost",service="orders",health="suspect"}': suspects,
+        'waypost_problems{job="waypost",instance="b",kind="EvictionPaused"}': paused,
+        # A node that is cut off still lists the instances.
+        'waypost_service_pickable{job="waypost",instance="c",service="orders"}': 2,
+        'waypost_hears_majority{job="waypost",instance="c"}': 0,
+    }
+
+    assert fire_exactly({name: str(value) for name, value in series.items()}, tmp_path, expected)
+
+
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
     leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
     lab.register(leader, "orders")
+    lab.keep_calling(leader.address, "orders", lambda: True)
     used = re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text())
 
     poll_until(lambda: set(used) <= {name.partition("{")[0] for name in scrape(lab)})

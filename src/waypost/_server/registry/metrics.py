@@ -183,7 +183,7 @@ GROUPS: Final = {
         Definition(
             "waypost_traffic_calls_failing",
             "gauge",
-            "Services whose calls fail even after retries, as reported to any node.",
+            "Services whose Python consumers report failing calls. Other services have no series.",
             ("service",),
         ),
         Definition(

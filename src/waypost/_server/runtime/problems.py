@@ -24,6 +24,8 @@ Source = Callable[[], Iterable[NodeProblem]]
 """A function that returns the current problems of one component. It must be cheap to call."""
 Shows = Callable[[str], bool]
 """A function that returns True if the reader of the problems may see a service."""
+FilteredSource = Callable[[Shows, bool], Iterable[NodeProblem]]
+"""A source that also receives whether the reader may see private problems."""
 
 LOG_EVERY_NS: Final = 500_000_000
 """How often the list is checked for changes to log.
@@ -44,7 +46,7 @@ class Problems:
         self._readiness: list[Source] = []
         self._public: list[Source] = []
         self._private: list[Source] = []
-        self._filtered: list[Callable[[Shows], Iterable[NodeProblem]]] = []
+        self._filtered: list[FilteredSource] = []
         self._log_at_ns = now_ns + STARTING_NS
         self._seen: set[tuple[str, str]] = set()
         self._logged: dict[tuple[str, str], NodeProblem] = {}
@@ -56,7 +58,7 @@ class Problems:
         """
         (self._private if is_private else self._public).append(source)
 
-    def add_filtered(self, source: Callable[[Shows], Iterable[NodeProblem]]) -> None:
+    def add_filtered(self, source: FilteredSource) -> None:
         """Add a source that reports only on the services that the reader may see."""
         self._filtered.append(source)
 
@@ -84,7 +86,7 @@ class Problems:
     ) -> list[NodeProblem]:
         """Return the current problems, the most severe first."""
         private = self._private if with_private else ()
-        filtered = (partial(source, shows) for source in self._filtered)
+        filtered = (partial(source, shows, with_private) for source in self._filtered)
         problems = _collect((*self._readiness, *self._public, *filtered, *private))
         return sorted(problems, key=lambda problem: _ORDER[problem.severity])
 

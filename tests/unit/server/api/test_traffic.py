@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from itertools import chain
 from typing import Any
 
 import httpx
@@ -27,6 +28,7 @@ from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants
 from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
+from waypost.model import Instance
 
 
 class TrafficHarness:
@@ -82,6 +84,8 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
     ):
         assert (await harness.get("overview"))["services"][0]["traffic"] is None
         assert (await harness.get("traffic/orders"))["current"] is None
+        silent = msgspec.convert(await harness.get("overview"), Overview)
+        assert "1 without reports" in " ".join(chain(*rendered(top._screen(silent, []))))
         await make_calls(registry, 15, 5)
         core = core_of(registry)
         assert core.traffic is not None
@@ -264,26 +268,40 @@ async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPa
 
 
 async def test_failing_calls_are_shown_only_to_principals_that_may_resolve_the_service() -> None:
-    grants = {"shop": Grants(resolve=("gone",)), "other": Grants(resolve=("billing",))}
+    grants = {name: Grants(resolve=("orders", "typo")) for name in ("shop", "web")}
     async with traffic_harness() as harness:
-        await enforce(harness.server, grants)
+        await enforce(harness.server, grants | {"other": Grants(resolve=("billing",))})
         peer = await harness.peer(token_for("shop"))
         for counts in (CallCounts(-1, 9), CallCounts()):
-            fault = await peer.fault(peer.request(wire.TRAFFIC, ("", 1, {}, {"gone": counts})))
+            fault = await peer.fault(peer.request(wire.TRAFFIC, ("", 1, {}, {"orders": counts})))
             assert fault.code == "invalid"
-        calls = dict.fromkeys(("Gone", "billing"), CallCounts(0, 9))
+        calls = dict.fromkeys(("Orders", "typo", "billing"), CallCounts(0, 9))
         assert (await peer.fault(peer.request(wire.TRAFFIC, ("", 1, {}, calls)))).code == "denied"
         peer.abort()
-        await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
+        health = harness.traffic.call_health
+        await wait_until(lambda: health.failing, "the service is failing")
 
-        assert harness.traffic.call_health.failing == ["gone"]
-        for name, is_shown in {"ann": True, "shop": True, "other": False}.items():
+        assert (health.failing, health.disputed) == ({"orders": "shop"}, {"typo": "shop"})
+        for name, is_shown in {"ann": True, "web": True, "other": False}.items():
             status = await harness.get("status", 200, token_for(name))
             headers = {"authorization": f"Bearer {token_for(name)}"}
             metrics = (await harness.server.request("/metrics", headers=headers)).text
-            assert ("calls to gone fail" in str(status["problems"])) == is_shown
-            assert ('calls_failing{service="gone"} 1' in metrics) == is_shown
+            problems = str(status["problems"])
+            assert ("calls to orders" in problems, "typo" in problems) == (is_shown, is_shown)
+            assert ("shop" in problems) == (name == "ann")
+            assert ('calls_failing{service="orders"} 1' in metrics) == is_shown
+            assert "typo" not in metrics
             assert status["writable"]
+
+
+async def test_calls_to_a_service_that_has_lost_its_instances_are_failing() -> None:
+    async with running_server() as server:
+        await server.registry.register(Instance("gone", "one", "127.1.0.1", 80), ttl_ms=1)
+        await wait_until(lambda: not server.node.catalog.service("gone"), "the lease expires")
+        traffic = server.features.traffic
+        traffic.report("shop", TrafficReport("shop", 1, {}, {"gone": CallCounts(0, 9)}))
+
+        await wait_until(lambda: traffic.call_health.failing, "the service is failing")
 
 
 async def test_reporting_and_reading_follow_the_grants() -> None:

@@ -16,6 +16,7 @@ from waypost._server.features.diagnostics.agents import AgentSurvey
 from waypost._server.features.diagnostics.node_reports import missing_services
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.problems import Shows, listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
@@ -71,8 +72,8 @@ class RecentIncrease:
 class Monitor:
     """Checks a node periodically, and adds the results to the node's problems."""
 
-    def __init__(self, node: Node, traffic: Traffic) -> None:
-        self._node, self._traffic = node, traffic
+    def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
+        self._node, self._view, self._traffic = node, view, traffic
         self.agents = AgentSurvey(node)
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
@@ -86,7 +87,7 @@ class Monitor:
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
         node.problems.add_filtered(self._check_calls)
-        for source in (self._check_services, self._check_disputes, self.agents.problems):
+        for source in (self._check_services, self.agents.problems):
             node.problems.add(source, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
@@ -123,20 +124,25 @@ class Monitor:
             )
             yield NodeProblem("ServiceDown", "warning", message)
 
-    def _check_calls(self, shows: Shows) -> Iterator[NodeProblem]:
-        if failing := list(filter(shows, self._traffic.call_health.failing)):
+    def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
+        def describe(found: dict[ServiceName, str]) -> str:
+            names = [
+                f"{service} (from {identity or ANYONE})" if with_private else service
+                for service, identity in found.items()
+                if shows(service)
+            ]
+            return listed(names)
+
+        if failing := describe(self._traffic.call_health.failing):
             message = (
-                f"Consumers report that their calls to {listed(failing)} fail. Run 'waypost top "
-                "NAME' and 'waypost history NAME' to see why."
+                f"Consumers report that their calls to {failing} fail. Run 'waypost top NAME' and "
+                "'waypost history NAME' to see why."
             )
             yield NodeProblem("CallsFailing", "error", message)
-
-    def _check_disputes(self) -> Iterator[NodeProblem]:
-        if disputed := self._traffic.call_health.disputed:
-            pairs = [f"from {who or ANYONE} to {service}" for service, who in disputed.items()]
+        if disputed := describe(self._traffic.call_health.disputed):
             message = (
-                f"The calls {listed(pairs)} fail, but those of other identities succeed. Run "
-                "'waypost top NAME' to compare the consumers."
+                f"The calls to {disputed} fail, but either the service is unknown or the calls of "
+                "other identities succeed. Check the name, and run 'waypost top NAME'."
             )
             yield NodeProblem("CallsDisputed", "warning", message)
 
@@ -146,8 +152,16 @@ class Monitor:
             scheduler().run(self._survey())
 
     def _survey(self) -> Iterator[None]:
+        node, view = self._node, self._view
+        missing = set(missing_services(node))
+
+        def exists(name: ServiceName) -> bool:
+            if name in node.catalog.services.by_name or name in missing:
+                return True
+            return not view.is_local(name) and bool(view.locate(name).instances)
+
         try:
-            yield from self._traffic.judge_calls()
+            yield from self._traffic.judge_calls(exists)
             yield from self.agents.update()
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS

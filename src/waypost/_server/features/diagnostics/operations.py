@@ -170,7 +170,8 @@ class Diagnostics:
             async for each in cooperatively(listed)
             if (rule := routing(each.service))
         }
-        is_reported = any(each.traffic for each in services)
+        without_reports = sum(each.traffic is None for each in services)
+        is_reported = without_reports < len(services)
         with_bad_calls = sum(map(has_bad_calls, services)) if is_reported else None
         return Overview(
             status,
@@ -184,6 +185,7 @@ class Diagnostics:
             splits,
             with_bad_calls,
             self._traffic.is_collected,
+            without_reports,
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:

@@ -1,18 +1,18 @@
 """Finds the services whose calls fail, from the calls that consumers report.
 
-The unit is the call and not the attempt, so a retry that succeeds is no failure. As in
-``majority``, each identity has one vote, whatever its volume:
+The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity
+votes, whatever its volume. A service is *failing* if the calls of any identity fail.
 
-- A service is *disputed* if the calls of one identity fail, and those of another succeed. One
-  tenant can create many identities, so they count as one against those of other tenants.
-- Otherwise, a service is *failing* if the calls of any identity fail.
-
-One tenant can therefore neither make a service fail that others use, nor clear it of suspicion.
+The service is only *disputed* if all those identities belong to one tenant, and the registry has a
+reason to doubt that tenant: the calls of two other tenants succeed, or the service is unknown. As
+in ``majority``, one tenant against another is no majority. Either of them may lie, and a false
+alert does less harm than a hidden outage.
 
 A vote rests on the identity's latest calls, however old they are, and lasts until its next report
 is overdue. A quiet service is therefore judged like a busy one, only later.
 """
 
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -39,6 +39,8 @@ VOTE_MAX_S: Final = 120.0
 """How long a vote lasts at most, so that a consumer that has stopped is soon ignored."""
 FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
+_DEFENDERS_MIN: Final = 2
+"""The number of tenants that outvote another, so that no single one can hide an outage."""
 LISTED_MAX: Final = 500
 """The maximum number of failing services, and of disputed ones. Each is a series of a metric."""
 
@@ -47,6 +49,13 @@ class _Period(NamedTuple):
     began_s: float
     answered: int
     failed: int
+
+
+class _Finding(NamedTuple):
+    rank: int
+    """The tenant's number of votes. One that reports many names must not displace the others."""
+    service: ServiceName
+    identity: str
 
 
 class _Vote:
@@ -87,11 +96,13 @@ class CallHealth:
     """The votes of all identities. Times are in seconds, on a clock that never jumps."""
 
     def __init__(self) -> None:
-        self.failing: list[ServiceName] = []
-        """The failing services, as of the latest ``judge``."""
+        self.failing: dict[ServiceName, str] = {}
+        """The failing services as of the latest ``judge``, each with an identity that says so."""
         self.disputed: dict[ServiceName, str] = {}
-        """The disputed services, each with an identity whose calls fail."""
+        """The disputed services, in the same form."""
         self._votes: dict[ServiceName, dict[str, _Vote]] = {}
+        self._known: set[ServiceName] = set()
+        """The services that have existed at some time since their first vote."""
         self._limit = RowLimit()
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
@@ -103,28 +114,35 @@ class CallHealth:
             vote = self._votes.setdefault(service, {})[identity] = _Vote()
         vote.add(counts, now_s)
 
-    def judge(self, now_s: float) -> Steps[None]:
+    def judge(self, now_s: float, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Update ``failing`` and ``disputed``, and forget the identities that no longer call."""
-        failing, disputed = list[tuple[int, ServiceName]](), list[tuple[int, ServiceName, str]]()
+        failing, disputed = list[_Finding](), list[_Finding]()
         for service, votes in list(self._votes.items()):
-            against, accusers, defenders = list[str](), set[str](), set[str]()
+            if service not in self._known and exists(service):
+                self._known.add(service)
+            accusers, defenders = dict[str, str](), set[str]()
             for identity, vote in list(votes.items()):
+                tenant = tenant_of(identity)
                 if now_s - vote.periods[-1].began_s > FORGET_S:
                     del votes[identity]
-                    self._limit.give_back(tenant_of(identity))
+                    self._limit.give_back(tenant)
                 elif now_s < vote.until_s and vote.is_failing:
-                    against.append(identity)
-                    accusers.add(tenant_of(identity))
-                elif now_s < vote.until_s and vote.has_answers:
-                    defenders.add(tenant_of(identity))
+                    accusers.setdefault(tenant, identity)
+                # Any tenant can also connect without a token, which must not give it a second vote.
+                elif now_s < vote.until_s and vote.has_answers and identity:
+                    defenders.add(tenant)
                 yield
-            if not votes:
+            if accusers:
+                is_outvoted = len(defenders - accusers.keys()) >= _DEFENDERS_MIN
+                is_doubted = len(accusers) == 1 and (is_outvoted or service not in self._known)
+                tenant = min(accusers, key=self._limit.used_by)
+                finding = _Finding(self._limit.used_by(tenant), service, accusers[tenant])
+                (disputed if is_doubted else failing).append(finding)
+            elif not votes:
                 del self._votes[service]
-            # A tenant that reports many names must not displace the services of the others.
-            rank = min(map(self._limit.used_by, accusers), default=0)
-            if len(accusers) == 1 and (defenders if len(against) == 1 else defenders - accusers):
-                disputed.append((rank, service, against[0]))
-            elif against:
-                failing.append((rank, service))
-        self.failing = [service for _, service in sorted(failing)[:LISTED_MAX]]
-        self.disputed = {service: who for _, service, who in sorted(disputed)[:LISTED_MAX]}
+                self._known.discard(service)
+        self.failing, self.disputed = _first(failing), _first(disputed)
+
+
+def _first(findings: list[_Finding]) -> dict[ServiceName, str]:
+    return {each.service: each.identity for each in sorted(findings)[:LISTED_MAX]}

@@ -99,9 +99,9 @@ class Traffic:
         self._timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
 
-    def judge_calls(self) -> Steps[None]:
+    def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` up to date."""
-        return self.call_health.judge(self._now_s())
+        return self.call_health.judge(self._now_s(), exists)
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s

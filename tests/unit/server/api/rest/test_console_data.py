@@ -138,7 +138,7 @@ async def test_overview_is_sorted_by_traffic(
     overview = await rest.get(f"/api/v1/overview?order={order}")
 
     assert [each["service"] for each in overview["services"]] == expected
-    assert overview["with_bad_calls"] == 2
+    assert (overview["with_bad_calls"], overview["without_reports"]) == (2, len(expected) - 4)
 
 
 async def test_rollout_is_listed_before_other_healthy_services(rest: RestHarness) -> None:

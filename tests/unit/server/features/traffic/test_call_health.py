@@ -17,6 +17,7 @@ class Reports:
 
     def __init__(self) -> None:
         self.health, self.now_s = CallHealth(), 0.0
+        self.exists = True
 
     def run(self, rounds: int = 1, every_s: float = 5, **reported: CallCounts) -> list[str]:
         """Let each identity repeat a report, and return the state just before each next round."""
@@ -25,7 +26,7 @@ class Reports:
             for identity, counts in reported.items():
                 self.health.add(identity, "orders", counts, self.now_s)
             self.now_s += every_s
-            at_once(self.health.judge(self.now_s))
+            at_once(self.health.judge(self.now_s, lambda _: self.exists))
             is_failing = "orders" in self.health.failing
             states.append("failing" if is_failing else self.health.disputed.get("orders", "ok"))
         return states
@@ -61,29 +62,40 @@ def test_vote_of_a_consumer_that_has_stopped_ends() -> None:
     reports.run(5, shop=BAD)
     assert reports.run(every_s=VOTE_MIN_S) == ["ok"]
 
-    reports.run(5, idle=GOOD)
+    reports.run(5, idle=GOOD, stopped=GOOD)
     assert reports.run(5, new=BAD) == ["new", "new", "failing", "failing", "failing"]
 
 
-def test_one_identity_cannot_outweigh_the_others() -> None:
-    few_good, few_bad = CallCounts(1, 0), CallCounts(0, 5)
-    many_good, many_bad = CallCounts(10**8, 0), CallCounts(0, 10**8)
+def test_two_tenants_outvote_one_whatever_its_volume() -> None:
+    few, many = CallCounts(1, 0), CallCounts(0, 10**8)
 
-    assert Reports().run(shop=few_good, evil=many_bad) == ["evil"]
-    assert Reports().run(shop=few_bad, evil=many_good) == ["shop"]
-    assert Reports().run(shop=few_bad, web=few_bad, a=GOOD, b=GOOD, c=GOOD) == ["failing"]
-
-
-def test_identities_of_one_trust_rule_count_as_one_against_other_tenants() -> None:
-    assert Reports().run(1, 5, **{"a@evil": BAD, "b@evil": BAD, "shop": GOOD}) == ["a@evil"]
-    assert Reports().run(1, 5, **{"a@prod": BAD, "b@prod": BAD, "c@prod": GOOD}) == ["failing"]
+    assert Reports().run(shop=few, web=few, evil=many) == ["evil"]
+    assert Reports().run(1, 5, **{"a@evil": BAD, "b@evil": BAD, "x": few, "y": few}) == ["a@evil"]
+    assert Reports().run(shop=BAD, web=BAD, a=GOOD, b=GOOD, c=GOOD) == ["failing"]
 
 
-def test_quiet_consumer_contradicts_between_its_calls() -> None:
+@pytest.mark.parametrize("liars", [["evil"], ["a@evil", "b@evil"], ["evil", ""], ["x@prod", "y"]])
+def test_one_tenant_cannot_hide_failing_calls(liars: list[str]) -> None:
+    reported = dict.fromkeys(liars, CallCounts(10**8, 0)) | {"shop@prod": CallCounts(0, 5)}
+
+    assert Reports().run(1, 5, **reported) == ["failing"]
+
+
+def test_quiet_consumers_contradict_between_their_calls() -> None:
     reports = Reports()
-    reports.run(3, 45, shop=CallCounts(1, 0))
+    reports.run(3, 45, shop=CallCounts(1, 0), web=CallCounts(1, 0))
 
     assert reports.run(5, evil=BAD) == ["evil"] * 5
+
+
+def test_unknown_service_is_disputed_until_it_has_existed() -> None:
+    reports, states = Reports(), list[str]()
+    for reports.exists in (False, True, False):
+        states += reports.run(shop=BAD)
+    assert states == ["shop", "failing", "failing"]
+
+    reports.run(every_s=FORGET_S)
+    assert reports.run(shop=BAD) + reports.run(web=BAD) == ["shop", "failing"]
 
 
 def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +106,7 @@ def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.Monk
         reports.health.add("evil", f"a{number}", BAD, 0)
 
     reports.run(shop=BAD)
-    assert reports.health.failing == ["orders", "a0", "a1"]
+    assert list(reports.health.failing) == ["orders", "a0", "a1"]
     assert len(reports.health._votes) == 11
 
     reports.run(every_s=FORGET_S)

@@ -82,7 +82,7 @@ function welcome() {
   );
 }
 
-const tiles = ({ down, degraded, with_bad_calls, matching }) => [
+const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) => [
   tile(
     t("Services down", "不可用的服务"),
     down,
@@ -99,8 +99,10 @@ const tiles = ({ down, degraded, with_bad_calls, matching }) => [
     tile(
       t("Services with bad calls", "调用异常的服务"),
       with_bad_calls,
-      t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
-      with_bad_calls ? "warn" : "good",
+      without_reports
+        ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)
+        : t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
+      with_bad_calls ? "warn" : without_reports ? "" : "good",
     ),
 ];
 
