@@ -66,7 +66,12 @@ groups:
         annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/how-to/runbook.md#waypostcomponentdown"}
       # The next two rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
-        expr: max by (job, service) (waypost_service_pickable) == 0
+        # A node that is cut off has an outdated catalog. During a pause, consumers still call the suspect instances.
+        expr: >-
+          max by (job, service) (waypost_service_pickable unless on (job, instance) waypost_hears_majority == 0) == 0
+          unless on (job, service) (
+            waypost_service_instances{health="suspect"} > 0 and on (job) waypost_problems{kind="EvictionPaused"} > 0
+          )
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/how-to/runbook.md#waypostservicedown"}
@@ -79,7 +84,7 @@ groups:
         expr: max by (job) (waypost_problems{kind="CallsDisputed"}) > 0
         for: 30s
         labels: {severity: warning}
-        annotations: {summary: "The calls of one identity to a service fail, but those of others succeed.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
+        annotations: {summary: "The calls of one identity fail, but others succeed or the service is unknown.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}
