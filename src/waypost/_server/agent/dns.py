@@ -28,6 +28,7 @@ from waypost._server.api.dns.message import (
     NXDOMAIN,
     QUESTION_AT,
     RD,
+    REFUSED,
     SERVFAIL,
     Bad,
     Question,
@@ -152,17 +153,24 @@ class DnsProxy:
         if (connection := session.connection) is None:
             return None
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
+        cluster, is_current = connection.welcome.cluster, session.has_current_node
         request = wire.encode(wire.AgentQuery(session.name, data, over_tcp, digest))
         response = wire.decode_agent_reply(await connection.request(wire.AGENT_DNS, request))
         code = response.reply[3] & 0xF
         if code == SERVFAIL:
             return None
         of_copy, of_reply = _keys(question, over_tcp)
+        if code == REFUSED and (old := lookups.cache.get(of_copy)) is not None:
+            # A node that lags, or a restored backup, may lack the grant for the service.
+            if not is_current or old.cluster != cluster:
+                old.stamp = stamp_of(changes, old.counters)
+                return None
+            lookups.cache.revoke([old])
         entry = Entry(
             owner=DNS_OWNER,
             subject=of_reply[1],
             body=response.reply,
-            cluster=connection.welcome.cluster,
+            cluster=cluster,
             revision=response.revision,
             is_minor=True,
         )

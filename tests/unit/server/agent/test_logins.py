@@ -20,6 +20,7 @@ from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._server.agent import app, lookups
 from waypost._server.agent.cache import FILE, Cache
 from waypost._server.cluster.restore import restore
+from waypost._server.registry import restores
 from waypost.errors import Unauthenticated
 
 pytestmark = pytest.mark.usefixtures("no_hold")
@@ -186,6 +187,14 @@ async def restored(backup: bytes, tmp_path: Path, old: LocalServer) -> AsyncIter
         yield server
 
 
+async def move(agent: RunningAgent, relay: Relay, to: LocalServer) -> None:
+    relay.switch(to.native_address)
+    session = agent.agent.session
+    await wait_until(
+        lambda: session.cluster == to.node.cluster and session.is_in_sync, "the agent moves"
+    )
+
+
 async def back_up(server: LocalServer) -> bytes:
     headers = bearer(await allow(server, "admin", admin=True))
     return (await server.request("/api/v1/snapshot", headers=headers)).content
@@ -222,17 +231,41 @@ async def test_client_keeps_only_its_lookups_if_a_backup_predates_its_token(
         for each in (token, known):
             await look_up(agent, each)
         await agent.get("kv/key?stale", 404, token)
-        relay.switch(after.native_address)
-        session = agent.agent.session
-        await wait_until(
-            lambda: session.cluster == after.node.cluster and session.is_in_sync, "the agent moves"
-        )
+        await move(agent, relay, after)
 
         await agent.get("kv/key?stale", 403, token)
         assert HOST in (await agent.get(PATH, token=token)).text
         await agent.get("catalog/services", token=known)
         await administer(after, "revoke", "known")
         await agent.get(PATH, 403, known)
+
+
+async def test_dns_answer_outlives_a_backup_without_its_grant_but_not_a_revocation(
+    server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def show(node: LocalServer, *services: str) -> None:
+        await administer(node, "allow", "dns", Grants(resolve=services), replaces=True)
+
+    monkeypatch.setattr(lookups, "SETTLE_S", 0)
+    monkeypatch.setattr(restores, "RETURN_MS", 0)
+    own = await allow(server, "m1", agent=("m1",))
+    await show(server, "db")
+    backup = await back_up(server)
+    await show(server, "web")
+    async with (
+        running(through(relay, server, own)) as agent,
+        restored(backup, tmp_path, server) as after,
+    ):
+        await look_up(agent, own)
+        await move(agent, relay, after)
+
+        for _ in range(2):
+            assert await agent.lookup("web.service.consul") == [HOST]
+            await show(after, "web")
+        await show(after, "db")
+        assert await agent.lookup("web.service.consul") == "REFUSED"
+        relay.cut()
+        assert await agent.lookup("web.service.consul") == "SERVFAIL"
 
 
 async def test_node_that_may_lag_cannot_revoke_the_agent(

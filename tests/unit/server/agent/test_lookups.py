@@ -228,6 +228,26 @@ async def test_every_kind_of_lookup_is_refreshed_and_survives_an_outage(
             await expect(NEW, send)
 
 
+async def test_node_without_a_copy_of_a_site_does_not_replace_its_lookups(
+    network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lookups, "SETTLE_S", 0)
+    b = await network.site("b")
+    await b.register("web", "web", host=OLD)
+    a = await network.site("a", b=b.native_address)
+    await a.registry.unfiltered.at_site("b").barrier()
+    restarted = await network.site("a", b=(await network.relay()).address)
+    relay = await network.relay(a)
+    async with running(relay.address) as agent:
+        for node in (a, restarted):
+            await cut(relay, agent)
+            relay.switch(node.native_address)
+            await agent.wait_for_sync()
+
+            assert await hosts(agent) == await hosts(agent, f"{PATH}&dc=b") == [OLD]
+            assert await agent.lookup("web.service.b.consul") == [OLD]
+
+
 async def test_lookups_do_not_postpone_the_refresh_of_a_dns_answer(agent: RunningAgent) -> None:
     """The digest that a lookup confirms does not cover the addresses of CNAME targets."""
     cache = agent.agent._lookups.cache
