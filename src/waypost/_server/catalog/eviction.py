@@ -12,9 +12,10 @@ never throttled. An empty bucket refills in 30 seconds of cluster time. Instance
 stay registered as suspects, are resolved only as a last resort, and are evicted gradually. There is
 no threshold to get stuck at, and even an entire dead service is removed within two minutes.
 
-If the providers have fallen silent together instead of closing their connections, their leases do
-not expire for several minutes (see ``registry.sessions.eviction_pause``). Both mechanisms keep
-instances as suspects, and both use the same share of a service.
+The rate limit is the second stage of the *eviction guard*. The first one delays the end of a lease
+while there is a sign that its provider only lost the registry (``sessions.eviction_pause``). The
+rate limit needs no such sign, so it also covers one session with many instances, and the end of a
+pause. Both stages keep instances as suspects, and both use ``EVICTIONS_PERCENT``.
 
 The arithmetic uses only integers, because every replica must compute the same result. The current
 time is the timestamp of the log entry being applied.
@@ -51,6 +52,11 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
     capacity: int
     level: int
     at_ms: int
+
+
+def exceeds_share(silent: int, instances: int) -> bool:
+    """Return True if too many of some instances are silent for that to be a coincidence."""
+    return 100 * silent > EVICTIONS_PERCENT * instances
 
 
 def take_budget(

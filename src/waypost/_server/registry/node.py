@@ -328,7 +328,10 @@ class Node:
         on_death: Callable[[], None] | None = None,
     ) -> None:
         """Start the grace period of a session (see ``OwnedSessions.disconnected``)."""
-        self.liveness.disconnected(connection, session, self.clock(), on_death)
+        now_ns = self.clock()
+        # Otherwise the next tick would blame the outage, and replace the grace period with a lease.
+        self.liveness.end_outage(now_ns)
+        self.sessions.disconnected(connection, session, now_ns, on_death)
 
     def own_session(
         self,

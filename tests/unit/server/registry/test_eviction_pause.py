@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
+from waypost._server.registry.sessions import eviction_pause
 from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
 from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, PortState
 from waypost._server.registry.sessions.liveness import Liveness
@@ -498,3 +500,20 @@ def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
     cluster.run(30)
 
     assert cluster.registered("orders") == registered
+
+
+def test_service_is_scanned_once_per_tick_while_connections_break(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, _ = with_versions({"old": 95, "new": 5})
+    cluster.test_ports("unknown")
+    providers = cluster.provide("orders", 60, on="a", version="old")
+    scan = Mock(wraps=eviction_pause.silent_versions)
+    monkeypatch.setattr(eviction_pause, "silent_versions", scan)
+    for provider in providers:  # Reports and decisions now alternate.
+        cluster.now_ns += S // 30
+        provider.close()
+
+    cluster.run(0.5)
+
+    assert scan.call_count == 1

@@ -8,6 +8,7 @@ from waypost._protocol.commands import Attach, Command, Expire, Suspect
 from waypost._server.catalog.leases import attach
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
+from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.liveness import Liveness
@@ -208,7 +209,9 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     liveness.tick(0)
 
     node.is_cut_off = is_cut_off
-    liveness.disconnected(connection, "s", S)
+    Node.disconnected(
+        Mock(liveness=liveness, sessions=liveness.sessions, clock=lambda: S), connection, "s"
+    )
     node.is_cut_off = False
     liveness.tick(S)
 

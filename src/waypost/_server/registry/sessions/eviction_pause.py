@@ -4,21 +4,15 @@ A provider that falls silent may only have lost its route to the registry, and t
 cause if others fell silent with it. Such providers stay registered as suspects, which consumers use
 only if a service has no other instance. A pause that was not needed therefore costs little.
 
-An agent is one provider, together with everything on its machine, even if that is nothing.
+A provider whose lease has ended is kept for any of these reasons, unless it was revoked:
 
-Eviction of a silent provider is paused if both of these conditions hold:
-
-- At least ``TOGETHER_MIN`` providers, of any services, fell silent within one lease of each other.
-  The providers of each other identity count as one in total, and so do all identities of another
-  trust rule. A single tenant therefore cannot pause the eviction of another tenant's instances.
-- More than ``EVICTIONS_PERCENT`` of the instances of one of the provider's services are silent.
-  This is the share that ``catalog.eviction`` considers too large to be a coincidence.
-
-Neither condition is needed if the provider's token has expired (see ``expired_logins``).
-
-Under a split, the share of silent instances also counts per version. A version's last instances are
-kept without either condition if a smaller share would get their calls (see ``silent_versions``).
-That does not apply to an agent, because a single dead machine must lose its services on time.
+- At least ``TOGETHER_MIN`` providers, of any services, fell silent together (see ``silences``), and
+  too many instances of one of its services or versions are silent (see ``catalog.eviction``). An
+  agent is one provider, together with everything on its machine, even if that is nothing.
+- Its token has expired (see ``expired_logins``).
+- It has the last instances of a version, whose calls would go to a smaller share (see
+  ``silent_versions``). That does not apply to an agent, because a single dead machine must lose its
+  services on time.
 
 The pause ends ``PAUSE_NS`` after the provider's lease at the latest. The rate limit in
 ``catalog.eviction`` applies afterward. Lock sessions have no instances, so they are never kept.
@@ -33,10 +27,9 @@ The reports are not part of snapshots. Instead, the nodes repeat them during a p
 has restarted or joined learns about the pause before the leases that it monitors end.
 """
 
-from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -49,23 +42,22 @@ from waypost._protocol.health_checks import (
     is_paused_agent,
 )
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.trust_rules import tenant_of
 from waypost._protocol.unconfirmed import is_unconfirmed
-from waypost._server.catalog.eviction import EVICTIONS_PERCENT
+from waypost._server.catalog.eviction import exceeds_share
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.expired_logins import ExpiredLogins
-from waypost._server.registry.sessions.silent_versions import SilentVersions, silent_versions
-from waypost.model import (
-    InstanceId,
-    InstanceKey,
-    ServiceName,
-    SessionId,
-    is_pickable,
-    is_resolvable,
+from waypost._server.registry.sessions.silences import (
+    SECOND_NS,
+    Provider,
+    Silence,
+    Silences,
+    Subject,
 )
+from waypost._server.registry.sessions.silent_versions import SilentVersions, silent_versions
+from waypost.model import InstanceKey, ServiceName, is_pickable, is_resolvable
 
 TOGETHER_MIN: Final = 3
 """The number of providers that must fall silent together to start a pause.
@@ -97,76 +89,36 @@ _REPEATS_MAX: Final = 256
 The limit keeps the log small. In a larger outage, a restarted node finds enough silent providers
 among its own.
 """
-_SECOND_NS: Final = 1_000_000_000
-_K = TypeVar("_K")
-_V = TypeVar("_V")
-
-Subject = SessionId | CheckKey
-"""A session or a TTL check, each of which a provider must renew."""
-
-
-class _Provider(NamedTuple):
-    """The unit that counts toward ``TOGETHER_MIN``."""
-
-    name: Subject
-    """The session of the agent on the provider's machine, or else the provider's own subject."""
-    host: str
-    has_agent: bool
-
-    def fails_with(self, other: "_Provider") -> bool:
-        """Return True if one is an agent, and the other runs at its address without using it."""
-        return self.host == other.host and self.has_agent != other.has_agent
-
-
-class _Silence(msgspec.Struct):
-    report: ReportSilence
-    noticed_ns: int
-    since_ns: int
-    lease_ns: int
-    limit_ns: int
-    owner: str
-    provider: _Provider
-    instances: list[InstanceKey]
-    is_kept: bool = False
-    keep_until_ns: int = 0
-    is_waiting: bool = False
-    """True if too few providers were silent when this node last decided about the subject."""
-    reported_ns: int = 0
 
 
 class EvictionPause:
-    """The silent providers of the whole cluster, as known to one node.
-
-    Invariant: ``_by_service``, ``_by_second`` and ``instances_kept`` summarize ``_silences``.
-    """
+    """Decides which silent providers are kept, from the reports of the whole cluster."""
 
     def __init__(self, catalog: Callable[[], Catalog], clock: Callable[[], int]) -> None:
         self._catalog = catalog
         self._clock = clock
         self.logins = ExpiredLogins(catalog, clock)
-        self._silences: dict[Subject, _Silence] = {}
-        self._by_service: dict[ServiceName, Counter[InstanceId]] = {}
-        self._by_second: dict[int, dict[str, Counter[_Provider]]] = {}
-        """The providers of each identity that fell silent in each second."""
+        self._silences = Silences(TOGETHER_MIN)
         self._returned_until_ns: dict[Subject, int] = {}
         """The time until which each agent that was silent may still deliver renewals."""
         self._all_silent: set[ServiceName] = set()
         """The services that had no responsive instance when last examined, within this second."""
-        self._versions: dict[ServiceName, tuple[int | None, SilentVersions]] = {}
-        """The cached results of ``_versions_of``, by the revision of the service."""
+        self._versions: dict[ServiceName, SilentVersions] = {}
+        """The results of ``_versions_of`` in this tick. Each one takes a scan of its service."""
         self._reports: list[ReportSilence] = []
-        self._evicted: deque[_Silence] = deque(maxlen=TOGETHER_MIN - 1)
-        """The silences that most recently ended with an eviction."""
         self._swept_ns = self._repeated_ns = 0
-        self.instances_kept = 0
+
+    @property
+    def instances_kept(self) -> int:
         """The number of instances whose eviction is paused."""
+        return self._silences.instances_kept
 
     def problems(self) -> list[NodeProblem]:
         """Return a problem for the status report if eviction is paused."""
         if not self.instances_kept:
             return []
         kept = [each for each in self._silences.values() if each.is_kept]
-        left_s = max(0, max(each.limit_ns for each in kept) - self._clock()) // _SECOND_NS
+        left_s = max(0, max(map(_limit_ns, kept)) - self._clock()) // SECOND_NS
         if any(map(self._has_expired_login, kept)):
             cause = (
                 "the tokens of providers have expired. Repair their issuer, or give them new "
@@ -198,7 +150,7 @@ class EvictionPause:
     def overdue(self, subject: Subject, silent_ms: int, ttl_ms: int) -> None:
         """Report that a subject has been silent for most of its lease."""
         catalog = self._catalog()
-        if subject in self._silences:
+        if self._silences.get(subject) is not None:
             return
         session = catalog.sessions.find(subject) if isinstance(subject, str) else None
         attachment = 0 if session is None else session.attachment
@@ -220,31 +172,20 @@ class EvictionPause:
         ``only_if_all_silent`` is true, the subject is kept only while all usable instances of its
         service are silent.
         """
-        silence, now_ns = self._silences.get(subject), self._clock()
+        silence = self._silences.get(subject)
         if silence is None:
             return False
-        if (instances := self._instances_of(subject)) != silence.instances:
-            self._count(silence, -1)
-            silence.instances = instances
-            self._count(silence, 1)
+        self._silences.update(silence, self._instances_of(subject), is_kept=silence.is_kept)
         is_needed = self._is_all_silent if only_if_all_silent else self._exceeds_silent_share
-        was_kept = silence.is_kept or self._is_paused_agent(subject)
-        is_paused = was_kept and not silence.is_waiting
-        together = TOGETHER_MIN if is_paused else self._count_together(silence)
-        silence.is_waiting = together < TOGETHER_MIN
-        until_ns = silence.keep_until_ns
-        if is_revoked := self.logins.are_revoked(silence.owner):
-            until_ns = 0
-        elif self._has_expired_login(silence):
-            until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
-        elif together > 1 and any(map(is_needed, {service for service, _ in instances})):
-            if silence.is_waiting:
-                until_ns = max(until_ns, _all_reported_ns(silence, interval_ns))
-            else:
-                until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
-        if now_ns >= until_ns and not is_revoked and self._is_irreplaceable(silence):
-            until_ns = silence.limit_ns
-        is_kept = bool(instances) and now_ns < min(until_ns, silence.limit_ns)
+        is_kept = (
+            bool(silence.instances)
+            and self._clock() < _limit_ns(silence)
+            and not self.logins.are_revoked(silence.owner)
+            and (
+                self._is_in_outage(silence, interval_ns, is_needed)
+                or self._is_irreplaceable(silence)
+            )
+        )
         if is_kept != silence.is_kept:
             self._report(silence, "kept" if is_kept else "overdue")
         return is_kept
@@ -255,8 +196,8 @@ class EvictionPause:
         if silence is None:
             return False
         return self._is_irreplaceable(silence) or (
-            self._count_together(silence) >= TOGETHER_MIN - 1
-            and any(map(self._exceeds_silent_share, {service for service, _ in silence.instances}))
+            self._silences.count_together(silence) >= TOGETHER_MIN - 1
+            and any(map(self._exceeds_silent_share, silence.services))
         )
 
     def waits_for_agent(self, key: CheckKey, interval_ns: int | None = None) -> bool:
@@ -292,27 +233,25 @@ class EvictionPause:
                 if _machine_of(report.subject):
                     until_ns = self._clock() + report.ttl_ms * 1_000_000
                     self._returned_until_ns[report.subject] = until_ns
-                self._end(report.subject)
+                self._silences.end(report.subject)
             else:
                 self._learn(report)
-        if self._silences:
+        if self._silences.values():
             evicted = {record.session for record, _ in applied.evicted}
             for session_id in applied.reattached:
-                if session_id in evicted and session_id in self._silences:
-                    self._evicted.append(self._silences[session_id])
-                self._end(session_id)
+                self._silences.end(session_id, is_evicted=session_id in evicted)
 
     def restored(self, own: Iterable[Session]) -> None:
         """Forget the reports of other nodes after a snapshot has replaced part of the log."""
         current = {(session.id, session.attachment) for session in own}
-        for subject, silence in list(self._silences.items()):
-            if (subject, silence.report.attachment) not in current:
-                self._end(subject)
+        for report in [silence.report for silence in self._silences.values()]:
+            if (report.subject, report.attachment) not in current:
+                self._silences.end(report.subject)
 
     def take_reports(self) -> list[ReportSilence]:
         """Return the reports that this node must write to the log."""
         now_ns = self._clock()
-        if self.instances_kept and now_ns - self._repeated_ns >= _SECOND_NS:
+        if self.instances_kept and now_ns - self._repeated_ns >= SECOND_NS:
             self._repeated_ns = now_ns
             for silence in islice(self._due_for_repeat(now_ns), _REPEATS_MAX):
                 silence.reported_ns = now_ns
@@ -322,70 +261,62 @@ class EvictionPause:
 
     def tick(self, now_ns: int) -> None:
         """Forget the reports that are obsolete."""
-        if now_ns - self._swept_ns >= _SECOND_NS:
+        self._versions.clear()
+        if now_ns - self._swept_ns >= SECOND_NS:
             self._swept_ns = now_ns
             self._all_silent.clear()
             self._returned_until_ns = {
                 agent: at_ns for agent, at_ns in self._returned_until_ns.items() if at_ns > now_ns
             }
             for subject in list(self._obsolete(now_ns)):
-                self._end(subject)
+                self._silences.end(subject)
 
-    def _due_for_repeat(self, now_ns: int) -> Iterator[_Silence]:
+    def _due_for_repeat(self, now_ns: int) -> Iterator[Silence]:
         for silence in self._silences.values():
             due_ns = silence.reported_ns + silence.lease_ns // _REPEATS_PER_LEASE
-            if silence.is_kept and due_ns <= now_ns < silence.limit_ns:
+            if silence.is_kept and due_ns <= now_ns < _limit_ns(silence):
                 yield silence
 
     def _obsolete(self, now_ns: int) -> Iterator[Subject]:
         find = self._catalog().checks.find
-        for subject, silence in self._silences.items():
+        for silence in self._silences.values():
+            subject = silence.report.subject
             is_removed = not isinstance(subject, str) and find(subject[:2], *subject[2:]) is None
-            if is_removed or now_ns >= silence.limit_ns + RECOVERY_NS:
+            if is_removed or now_ns >= _limit_ns(silence) + RECOVERY_NS:
                 yield subject
 
     # The conditions
 
-    def _count_together(self, silence: _Silence) -> int:
-        """Count the providers that fell silent with this one, up to ``TOGETHER_MIN``."""
-        own, tenant = silence.provider, tenant_of(silence.owner)
-        counted, others = {own.name}, set[str]()
-        for owner, providers in self._owners_within_lease(silence):
-            party = owner if tenant_of(owner) == tenant else tenant_of(owner)
-            for provider in providers:
-                if party in others:
-                    break
-                if provider.name not in counted and not provider.fails_with(own):
-                    counted.add(provider.name)
-                    if len(counted) >= TOGETHER_MIN:
-                        return TOGETHER_MIN
-                    if owner != silence.owner:
-                        others.add(party)
-        return len(counted)
+    def _is_in_outage(
+        self, silence: Silence, interval_ns: int, is_needed: Callable[[ServiceName], bool]
+    ) -> bool:
+        """Return True if an expired token or a common cause explains a silence, or recently did."""
+        now_ns = self._clock()
+        was_kept = silence.is_kept or self._is_paused_agent(silence.report.subject)
+        # A pause that has begun continues while it is needed, even if some providers return.
+        has_begun = was_kept and not silence.is_waiting
+        together = TOGETHER_MIN if has_begun else self._silences.count_together(silence)
+        silence.is_waiting = together < TOGETHER_MIN
+        is_common = together > 1 and any(map(is_needed, silence.services))
+        if (is_common and not silence.is_waiting) or self._has_expired_login(silence):
+            silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
+        awaits_reports = is_common and now_ns < _all_reported_ns(silence, interval_ns)
+        return now_ns < silence.keep_until_ns or awaits_reports
 
-    def _owners_within_lease(self, silence: _Silence) -> Iterator[tuple[str, Iterable[_Provider]]]:
-        for second, owners in self._by_second.items():
-            if abs(second - silence.since_ns // _SECOND_NS) <= 1 + silence.lease_ns // _SECOND_NS:
-                yield from owners.items()
-        for evicted in self._evicted:
-            if abs(evicted.since_ns - silence.since_ns) < min(evicted.lease_ns, silence.lease_ns):
-                yield evicted.owner, [evicted.provider]
-
-    def _has_expired_login(self, silence: _Silence) -> bool:
+    def _has_expired_login(self, silence: Silence) -> bool:
         return self.logins.explain(silence.owner, silence.since_ns, silence.lease_ns)
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
-        if 100 * len(self._by_service[service]) > EVICTIONS_PERCENT * size:
-            return True
-        return self._versions_of(service).exceeds_share
+        silent = len(self._silences.of_service(service))
+        return exceeds_share(silent, size) or self._versions_of(service).exceeds_share
 
-    def _is_irreplaceable(self, silence: _Silence) -> bool:
+    def _is_irreplaceable(self, silence: Silence) -> bool:
         """Return True if a provider's eviction would move calls to a smaller share."""
+        if _machine_of(silence.report.subject):
+            return False
         catalog = self._catalog()
-        for service, instance_id in (
-            () if _machine_of(silence.report.subject) else silence.instances
-        ):
+        for service, instance_id in silence.instances:
             versions = self._versions_of(service).irreplaceable
             record = (catalog.service(service) or {}).get(instance_id) if versions else None
             if record and is_resolvable(record) and record.instance.version in versions:
@@ -396,14 +327,13 @@ class EvictionPause:
         catalog = self._catalog()
         if (rule := catalog.routing(service)) is None:
             return SilentVersions()
-        revision, known = catalog.service_revision(service), self._versions.get(service)
-        if known is None or known[0] != revision:
-            versions = silent_versions(rule, catalog.records(service), self._by_service[service])
-            known = self._versions[service] = revision, versions
-        return known[1]
+        if service not in self._versions:
+            silent = self._silences.of_service(service)
+            self._versions[service] = silent_versions(rule, catalog.records(service), silent)
+        return self._versions[service]
 
     def _is_all_silent(self, service: ServiceName) -> bool:
-        silent = self._by_service.get(service, ())
+        silent = self._silences.of_service(service)
         if service not in self._all_silent and all(
             record.instance.id in silent or not is_pickable(record)
             for record in self._catalog().records(service)
@@ -431,9 +361,9 @@ class EvictionPause:
 
     def _learn(self, report: ReportSilence) -> None:
         now_ns, known = self._clock(), self._silences.get(report.subject)
-        if known and known.since_ns > now_ns - report.silent_ms * 1_000_000 + _SECOND_NS:
+        if known and known.since_ns > now_ns - report.silent_ms * 1_000_000 + SECOND_NS:
             # This node missed the start of the silence, from which the pause's limit is counted.
-            self._end(report.subject)
+            self._silences.end(report.subject)
             known = None
         if (silence := known or self._begin(report)) is None:
             return
@@ -441,11 +371,9 @@ class EvictionPause:
         # Neither a repetition nor the first report of a restarted node is a new decision.
         is_first = report.stage == "overdue" and report.silent_ms < report.ttl_ms
         if known is None or not (is_first or report.stage == "repeated"):
-            self._count(silence, -1)
-            silence.is_kept = report.stage != "overdue"
-            self._count(silence, 1)
+            self._silences.update(silence, silence.instances, is_kept=report.stage != "overdue")
 
-    def _begin(self, report: ReportSilence) -> _Silence | None:
+    def _begin(self, report: ReportSilence) -> Silence | None:
         catalog, machine = self._catalog(), _machine_of(report.subject)
         instances = self._instances_of(report.subject)
         if machine:
@@ -455,33 +383,17 @@ class EvictionPause:
             share, machine, host = catalog.owners.owned.get(instances[0]), first.node, first.host
         else:
             return None
-        provider = _Provider(report.subject, host, has_agent=False)
+        provider = Provider(report.subject, host, has_agent=False)
         if (session := agent_session(catalog.checks.of_node(machine))) is not None:
-            provider = _Provider(_agent_key(machine), session.check.registered_from, has_agent=True)
+            provider = Provider(_agent_key(machine), session.check.registered_from, has_agent=True)
         now_ns, lease_ns = self._clock(), report.ttl_ms * 1_000_000
         since_ns = now_ns - report.silent_ms * 1_000_000
-        limit_ns, owner = since_ns + lease_ns + PAUSE_NS, share.owner if share else ""
-        silence = _Silence(report, now_ns, since_ns, lease_ns, limit_ns, owner, provider, instances)
-        self._silences[report.subject] = silence
-        self._count(silence, 1)
+        owner = share.owner if share else ""
+        silence = Silence(report, now_ns, since_ns, lease_ns, owner, provider, instances)
+        self._silences.add(silence)
         return silence
 
-    def _end(self, subject: Subject) -> None:
-        if (silence := self._silences.pop(subject, None)) is not None:
-            self._count(silence, -1)
-
-    def _count(self, silence: _Silence, sign: int) -> None:
-        second = silence.since_ns // _SECOND_NS
-        owners = self._by_second.setdefault(second, {})
-        _add(owners, silence.owner, silence.provider, sign)
-        if not owners:
-            del self._by_second[second]
-        for service, instance_id in silence.instances:
-            _add(self._by_service, service, instance_id, sign)
-            self._versions.pop(service, None)
-        self.instances_kept += sign * silence.is_kept * len(silence.instances)
-
-    def _report(self, silence: _Silence, stage: SilenceStage) -> None:
+    def _report(self, silence: Silence, stage: SilenceStage) -> None:
         silent_ms = (self._clock() - silence.since_ns) // 1_000_000
         report = msgspec.structs.replace(silence.report, stage=stage, silent_ms=silent_ms)
         self._reports.append(report)
@@ -497,19 +409,14 @@ def _machine_of(subject: Subject) -> NodeName:
     return subject[2] if not isinstance(subject, str) and subject[3] == ALIVE else ""
 
 
-def _all_reported_ns(silence: _Silence, interval_ns: int) -> int:
+def _limit_ns(silence: Silence) -> int:
+    """Return the time at which a provider is evicted at the latest."""
+    return silence.since_ns + silence.lease_ns + PAUSE_NS
+
+
+def _all_reported_ns(silence: Silence, interval_ns: int) -> int:
     """Return the time by which all providers with the same lease and outage have been reported."""
     # The outage began before this provider's next renewal was due.
     outage_ns = silence.since_ns + min(interval_ns, silence.lease_ns)
     reported_ns = outage_ns + int(OVERDUE_SHARE * silence.lease_ns)
     return reported_ns + _DELIVERY_NS if reported_ns > silence.since_ns + silence.lease_ns else 0
-
-
-def _add(counters: dict[_K, Counter[_V]], key: _K, name: _V, amount: int) -> None:
-    """Add to a count, and remove the counts and counters that become empty."""
-    counter = counters.setdefault(key, Counter())
-    counter[name] += amount
-    if not counter[name]:
-        del counter[name]
-    if not counter:
-        del counters[key]

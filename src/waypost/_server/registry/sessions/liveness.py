@@ -26,7 +26,7 @@ from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, rule_name_of
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
-from waypost._server.registry.sessions.leases import OwnedSessions, SessionConnection
+from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
@@ -113,18 +113,6 @@ class Liveness:
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
-    def disconnected(
-        self,
-        connection: SessionConnection,
-        session: str,
-        now_ns: int,
-        on_death: Callable[[], None] | None = None,
-    ) -> None:
-        """Start the grace period of a session whose connection has broken."""
-        # Otherwise the next tick would blame the outage, and replace the grace period with a lease.
-        self._end_outage(now_ns)
-        self.sessions.disconnected(connection, session, now_ns, on_death)
-
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
 
@@ -146,7 +134,7 @@ class Liveness:
             self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
             self._move_clients(now_ns)
             return
-        self._end_outage(now_ns)
+        self.end_outage(now_ns)
         self._moved_ns = 0
         self.sessions.tick(now_ns)
         if writes.leads:
@@ -160,7 +148,7 @@ class Liveness:
         for start in range(0, len(reports), REPORTS_PER_WRITE):
             self._offer(reports[start : start + REPORTS_PER_WRITE])
 
-    def _end_outage(self, now_ns: int) -> None:
+    def end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""
         if self._was_cut_off and not self._is_cut_off():
             self._was_cut_off = False

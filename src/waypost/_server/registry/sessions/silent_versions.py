@@ -11,7 +11,7 @@ import msgspec
 
 from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
-from waypost._server.catalog.eviction import EVICTIONS_PERCENT
+from waypost._server.catalog.eviction import exceeds_share
 from waypost.model import InstanceId, Record, is_resolvable
 
 
@@ -38,7 +38,7 @@ def silent_versions(
             responsive.add(version)
     shared = rule.shares_among(silent)
     return SilentVersions(
-        any(100 * silent[version] > EVICTIONS_PERCENT * usable[version] for version in shared),
+        any(exceeds_share(silent[version], usable[version]) for version in shared),
         frozenset(v for v in shared if v not in responsive and _has_smaller_heir(rule, v, usable)),
     )
 
