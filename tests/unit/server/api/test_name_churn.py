@@ -16,6 +16,7 @@ from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
 from waypost._server.registry.reads import shared
+from waypost._server.registry.sessions.leases import API_RESPONSE_NS
 from waypost.errors import Unauthenticated
 from waypost.testing._controller import FakeClock
 
@@ -35,6 +36,10 @@ async def churn(server: LocalServer, clock: FakeClock, prefix: str) -> None:
                     await server.register("clock", "clock")
             await asyncio.to_thread(load.run, f"{prefix}{number}")
     assert list(load.results) == ["ok"]
+    # One tick queues the last round's sessions with a delay, which a standing clock never ends.
+    node.tick()
+    clock.move(API_RESPONSE_NS)
+    node.tick()
 
 
 async def test_no_table_grows_while_names_churn(monkeypatch: pytest.MonkeyPatch) -> None:
