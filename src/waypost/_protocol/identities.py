@@ -92,6 +92,8 @@ class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The Unix time at which the token expires, by the clock before the latest downtime."""
     began_wall_ms: int
     """The Unix time at which the token's first downtime began."""
+    ended_ms: int
+    """The cluster time at which the latest downtime ended."""
 
 
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):

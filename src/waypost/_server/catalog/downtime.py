@@ -4,7 +4,7 @@ After all nodes were down, only a wall clock can tell how much time has passed, 
 never decreases. A clock that is far ahead therefore expires every token. Each token remembers the
 deadline that it would have without the downtime, and is retained until then. When a later entry
 shows that the wall clock was set back, the token expires when the corrected clock reaches its
-original deadline.
+original deadline. The same step can undo a real downtime, so it is possible only for a short time.
 
 Invariant: a correction returns only downtime. It never extends the time for which a token is valid
 on a running cluster, and it never undoes a revocation, a logout or the end of a rotation's overlap.
@@ -30,6 +30,11 @@ _EARLIER_MS: Final = 86_400_000
 
 A clock that is even earlier is wrong itself, for example after the loss of its battery.
 """
+_CORRECTABLE_MS: Final = 3 * 86_400_000
+"""The running time after a downtime in which a correction counts. It covers a weekend.
+
+An attacker who later sets the leader's clock back cannot revive a token.
+"""
 
 
 def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
@@ -42,12 +47,15 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
         return
 
     def updated(token: Credential) -> Credential:
+        if token.downtime and before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
+            token = replace(token, downtime=None)
         if was_down and token.until_ms:
             began_ms = token.downtime.began_wall_ms if token.downtime else wall_before_ms
             downtime = Downtime(
                 latest_ms=token.latest_ms + gap_ms,
                 until_wall_ms=token.until_ms - before_ms + wall_before_ms,
                 began_wall_ms=min(began_ms, wall_before_ms),
+                ended_ms=now_ms,
             )
             token = replace(token, downtime=downtime)
         if is_set_back and token.downtime and wall_ms >= token.downtime.began_wall_ms - _EARLIER_MS:

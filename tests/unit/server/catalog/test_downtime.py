@@ -119,11 +119,26 @@ def test_correction_keeps_the_overlap_of_a_rotation(
 def test_setting_the_clock_back_returns_no_running_time() -> None:
     machine = Machine()
     machine.boot(down_ms=2 * HOUR)
-    machine.run(100)
+    machine.run(60)
 
     machine.boot(-50 * HOUR)
 
-    assert machine.hours_left() == {b"ci": 140}
+    assert machine.hours_left() == {b"ci": 180}
+
+
+@pytest.mark.parametrize(("hours", "left"), [(71, {b"ci": 169}), (73, {})])
+@pytest.mark.parametrize("is_down_again", [False, True])
+def test_real_downtime_can_be_undone_only_for_three_days(
+    hours: int, left: dict[bytes, int], is_down_again: bool
+) -> None:
+    machine = Machine()
+    machine.boot(down_ms=30 * DAY)
+    machine.run(hours)
+    machine.boot(down_ms=2 * HOUR * is_down_again)
+
+    machine.boot(-33 * DAY)
+
+    assert machine.hours_left() == left
 
 
 def test_clock_in_the_distant_past_revives_no_token() -> None:
