@@ -11,6 +11,7 @@ import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, bearer, connected, connection_string_for
 from tests.support.waiting import wait_until
+from tests.unit.server.api.rest.test_login import SESSION, log_in
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.cluster.startup import NodeConfig
@@ -57,6 +58,7 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
     token = await allow(node, "ci")
     login = {"username": "ci", "password": token}
     issued = await node.request("/nacos/v1/auth/login", method="POST", data=login)
+    console = await log_in(node, token)
     await expire_tokens(node)
 
     with pytest.raises(waypost.TokenExpired):
@@ -68,12 +70,18 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
             ("/api/v1/services", 401),
             ("/prometheus/sd", 401),
             ("/eureka/apps", 401),
+            ("/v0/servers", 401),
+            ("/metrics", 401),
             ("/v1/catalog/services", 403),
         )
     ]
     query = {"accessToken": issued.json()["accessToken"]}
     responses.append(await node.request("/nacos/v1/ns/service/list", 403, params=query))
     responses.append(await node.request("/nacos/v1/auth/login", 403, method="POST", data=login))
+    responses.append(await node.request("/api/v1/audit", 401, headers=console))
+    session = (await node.request(SESSION, headers=console)).json()
+    assert (session["name"], session["ends_ms"]) == ("", 0)
+    assert "'ci' has expired" in session["why_ended"]
     assert responses[0].json()["code"] == "token-expired"
     for response in responses:
         assert response.headers["x-waypost-error"] == "token-expired"

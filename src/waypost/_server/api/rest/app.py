@@ -30,7 +30,7 @@ from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVIC
 from waypost._server.features.container import Features
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import is_large
-from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
+from waypost.errors import Denied, Invalid, TokenExpired, Unauthenticated, WaypostError
 from waypost.model import PLAIN_QUERY, Revision
 
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
@@ -181,7 +181,8 @@ class RestApi(HttpApi[Operation]):
         if route.handler is login.log_in:
             return error_response(login.failed(request, error))
         if route.handler is login.get_session:
-            return login.session_response(self.state.features, request, None)
+            why_ended = error.message if isinstance(error, TokenExpired) else ""
+            return login.session_response(self.state.features, request, None, why_ended)
         return None
 
     async def call(

@@ -53,6 +53,8 @@ class SessionView(msgspec.Struct, frozen=True):
     """The reason why this client cannot log in, or "" if it can."""
     https_port: int
     """The port for HTTPS, if the client needs it to log in, and otherwise 0."""
+    why_ended: str = ""
+    """The error message if the client's token has expired, and otherwise ""."""
 
 
 async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -> list[bytes]:
@@ -108,14 +110,15 @@ def failed(request: Request, error: WaypostError) -> WaypostError:
 
 
 def session_response(
-    features: Features, request: Request, principal: Principal | None
+    features: Features, request: Request, principal: Principal | None, why_ended: str = ""
 ) -> BufferedResponse:
     """Describe the client's identity. The response leaves the cookie alone, even if it has ended.
 
     A response that removed the cookie could overtake a login in another tab.
     """
     login = features.logins.find(_cookie_of(features.logins, request))
-    return _response(_view(features, request, principal, login))
+    view = _view(features, request, principal, login)
+    return _response(msgspec.structs.replace(view, why_ended=why_ended))
 
 
 def _view(

@@ -28,7 +28,7 @@ _FORM: Final = re.compile(
 
 
 class Login(msgspec.Struct, frozen=True, gc=False):
-    """A valid session."""
+    """A session with a valid signature."""
 
     name: str
     token_hash: bytes
@@ -64,7 +64,10 @@ class Logins:
         return f"{payload}.{_signature(self._node.operator_keys[0], token_hash, payload)}"
 
     def find(self, text: str) -> Login | None:
-        """Return the session that a text stands for, or None if it is forged or has ended."""
+        """Return the session that a text stands for, or None if it is forged or has ended.
+
+        The session's token may have expired, so that its client is refused for the right reason.
+        """
         match = _FORM.fullmatch(text)
         if match is None:
             return None
@@ -77,7 +80,7 @@ class Logins:
             or table.is_logged_out(name, (ends_ms, nonce))
         ):
             return None
-        for key, credential in product(node.operator_keys, identity.credentials):
+        for key, credential in product(node.operator_keys, identity.credentials + identity.expired):
             if hmac.compare_digest(match[5], _signature(key, credential.sha256, payload)):
                 return Login(name, credential.sha256, ends_ms, nonce)
         return None

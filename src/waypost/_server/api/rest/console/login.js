@@ -22,7 +22,9 @@ export async function logIn() {
     // The proxy of "waypost ui" refuses with 401. The banner reports every other error.
     if (error.status === 401) Object.assign(session, { mode: "enforced", login_refusal: error.message });
   }
-  if (isLockedOut(session) || (isWanted && session.mode !== "open" && !session.ends_ms)) await showPage(notice);
+  if (isLockedOut(session) || (isWanted && session.mode !== "open" && !session.ends_ms)) {
+    await showPage(session.why_ended || notice);
+  }
   session.check = check;
   setInterval(check, CHECK_MS);
 }
