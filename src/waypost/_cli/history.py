@@ -135,7 +135,7 @@ async def print_service_at(
     past = msgspec.json.decode(
         await core_of(registry).inspect(Inspect("at", name, time_ms=at_ms)), type=PastService
     )
-    records, then = select(past.records, query), output.time_text(at_ms)
+    records, then = select(past.records, query, past.rule), output.time_text(at_ms)
     if past.uncertain:
         warn(
             "The state at that time is unknown for these instances, so they are shown as of "

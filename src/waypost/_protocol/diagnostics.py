@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.json_views import InstanceView
-from waypost._protocol.routing import Split
+from waypost._protocol.routing import RoutingRule, Split
 from waypost._protocol.traffic import OVERDUE_S
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
@@ -81,6 +81,8 @@ class PastService(msgspec.Struct, frozen=True):
 
     For each of these instances, ``records`` contains the oldest state that is still in the history.
     """
+    rule: RoutingRule | None = None
+    """The service's rule at that time, or None if it had none or the history no longer shows it."""
 
 
 class TrafficFigures(msgspec.Struct, frozen=True, gc=False):

@@ -87,6 +87,11 @@ class Preference:
         """Return True if an instance is healthy, or is a suspect instance that is used."""
         return is_resolvable(record) and (not record.suspect or self.uses(claim_of(record)))
 
+    def gets_calls(self, record: Record) -> bool:
+        """Return True if an instance is resolvable, and its version is in the best usable tier."""
+        is_best = tier_of(self._rule, record.instance.version) == self._best[1]
+        return is_best and self.is_resolvable(record)
+
 
 def without_unused_suspects(records: list[Record], rule: RoutingRule | None) -> list[Record]:
     """Return the records without the suspect ones that others precede, regardless of health."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import rollout_text, split_of
+from waypost._protocol.routing import RoutingRule, rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
@@ -102,7 +102,8 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         TooOld: The history does not reach back that far.
     """
     if time_ms >= NOW_MS:
-        return PastService([each async for each in cooperatively(catalog.records(service))], [])
+        now = [each async for each in cooperatively(catalog.records(service))]
+        return PastService(now, [], await _rule_at(catalog, service, time_ms))
     if time_ms < (first_ms := begins_ms(catalog.history)):
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
@@ -122,7 +123,19 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
                 del records[instance_id]
             elif is_later:
                 uncertain.add(instance_id)
-    return PastService(list(records.values()), sorted(uncertain))
+    rule = await _rule_at(catalog, service, time_ms)
+    return PastService(list(records.values()), sorted(uncertain), rule)
+
+
+async def _rule_at(catalog: Catalog, service: ServiceName, time_ms: int) -> RoutingRule | None:
+    """Return a service's rule at ``time_ms``, or None if it had none or that is unknown."""
+    rule = catalog.routing(service)
+    async for change in cooperatively(list(reversed(catalog.rule_history.changes))):
+        if change.service == service:
+            rule = change.rule if change.time_ms <= time_ms else None
+            if change.time_ms <= time_ms:
+                break
+    return rule and rule.anonymous()
 
 
 def rows_of(

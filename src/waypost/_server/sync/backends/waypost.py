@@ -29,12 +29,23 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.preference import Preference
+from waypost._protocol.routing import RoutingRule
 from waypost._server.sync.backend import TIMEOUT_S, Backend
 from waypost._server.sync.entries import MARK, BackendEntry
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
-from waypost.model import InstanceId, Query, Record, ServiceName, is_pickable, validate_instance
+from waypost.model import (
+    Change,
+    Health,
+    InstanceId,
+    Query,
+    Record,
+    ServiceName,
+    is_resolvable,
+    validate_instance,
+)
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 CONNECT_S: Final = 3.0
@@ -57,7 +68,11 @@ class WaypostBackend(Backend):
         self._connection: Connection
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
         self._snapshot: list[Record] = []
-        self._with_suspects: set[ServiceName] = set()
+        self._rules: dict[ServiceName, RoutingRule] = {}
+        self._next_rules: dict[ServiceName, RoutingRule | None] = {}
+        """The rules that take effect with the next event of the watch."""
+        self._ranked: set[ServiceName] = set()
+        """The services in which the health of an instance depends on the other instances."""
 
     async def follow(self) -> None:
         registry = _connection_string(self._given)
@@ -65,6 +80,7 @@ class WaypostBackend(Backend):
         address = addresses[self.attempts % len(addresses)]
         connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
         self._connection, self._members, self._snapshot = connection, connection.welcome.members, []
+        self._next_rules = {}
         try:
             await self._confirm_freshness()
             if not self.is_named:
@@ -80,7 +96,7 @@ class WaypostBackend(Backend):
             )
             # A watch request produces events but no response, so this future completes only if the
             # watch fails.
-            watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("")))
+            watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("", rule=True)))
             try:
                 while not watch.done():
                     await self._confirm_freshness()
@@ -104,29 +120,36 @@ class WaypostBackend(Backend):
                 await self._connection.request(wire.RESOLVE, request)
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
+        if kind == wire.RULES:
+            self._next_rules |= wire.decode_rules(body)
+            return
         if kind == wire.SNAPSHOT:
             part = wire.decode_snapshot(body)
             self._snapshot += part.records
             if part.more:
                 return
-            self._records, revision = {}, part.revision
+            self._records, self._rules, self._ranked, revision = {}, {}, set(), part.revision
             for record in self._snapshot:
                 self._records.setdefault(record.instance.service, {})[record.instance.id] = record
             self._snapshot = []
+            self._take_rules(())
             self.show_all(
                 entry for name, ids in self._records.items() for entry in self._entries(name, ids)
             )
         elif kind == wire.CHANGES:
             changes = wire.decode_changes(body)
             revision = changes.revision
-            self._apply(changes)
+            self._apply(changes.changes)
+        elif kind == wire.BOOKMARK:
+            revision = wire.decode_number(body)
+            self._apply(())
         else:
             return
         self._connection.send_frame(wire.SEEN, watch_id, wire.encode(revision))
 
-    def _apply(self, changes: wire.Changes) -> None:
+    def _apply(self, changes: Iterable[Change]) -> None:
         touched: dict[ServiceName, list[InstanceId]] = {}
-        for change in changes.changes:
+        for change in changes:
             instance = change.record.instance
             touched.setdefault(instance.service, []).append(instance.id)
             records = self._records.setdefault(instance.service, {})
@@ -134,32 +157,46 @@ class WaypostBackend(Backend):
                 records.pop(instance.id, None)
             else:
                 records[instance.id] = change.record
-        for name, ids in touched.items():
-            shown = self.services.get(name, {})
+        for name in self._take_rules(touched):
+            ids, shown = touched.get(name, []), self.services.get(name, {})
             self.show([shown[each] for each in ids if each in shown], self._entries(name, ids))
             if not self._records[name]:
                 del self._records[name]
 
-    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
-        """Return the entries for the given ids and for the service's suspect instances.
+    def _take_rules(self, changed: Iterable[ServiceName]) -> list[ServiceName]:
+        """Store the rules of an event, and return the known services that the event concerns."""
+        rules, self._next_rules = dict.fromkeys(changed) | self._next_rules, {}
+        for name, rule in rules.items():
+            if rule is not None and self._records.get(name):
+                self._rules[name] = rule
+            else:
+                self._rules.pop(name, None)
+        return [name for name in rules if name in self._records]
 
-        Other registries have no suspect state. As without a split, a suspect instance is
-        reported as critical unless the service has no other usable instance. A change to any
-        instance can therefore change the reported health of the suspect instances.
+    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
+        """Return the entries for the given ids, and for all others whose health may have changed.
+
+        Other registries have no suspect state and no splits. An instance is therefore reported as
+        critical if others precede it in the order of preference. A copy keeps its health, or the
+        sync that wrote it would never stop correcting it.
         """
-        everyone = self._records[name]
+        everyone, rule = self._records[name], self._rules.get(name)
         records = [everyone[each] for each in ids if each in everyone]
-        has_better = False
-        if name in self._with_suspects or any(record.suspect for record in records):
-            suspects = [record for record in everyone.values() if record.suspect]
-            (self._with_suspects.add if suspects else self._with_suspects.discard)(name)
-            records += suspects
-            has_better = any(map(is_pickable, everyone.values()))
+        if rule or name in self._ranked or any(record.suspect for record in records):
+            records = list(everyone.values())
+            is_ranked = rule or any(record.suspect for record in records)
+            (self._ranked.add if is_ranked else self._ranked.discard)(name)
+        preference = Preference(rule, records)
+
+        def health_of(record: Record) -> Health:
+            is_spare = is_resolvable(record) and not preference.gets_calls(record)
+            return "critical" if is_spare and MARK not in record.instance.meta else record.health
+
         return [
             BackendEntry(
                 record.instance.id,
                 replace(record.instance, incarnation=0, node=""),
-                "critical" if record.suspect and has_better else record.health,
+                health_of(record),
             )
             for record in records
         ]

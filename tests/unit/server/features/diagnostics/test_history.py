@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.commands import Deregister, LogBatch, Register
+from waypost._protocol.commands import Deregister, LogBatch, Register, SetRouting
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.apply import apply_entry
@@ -39,6 +40,21 @@ async def test_past_state_is_reconstructed_or_reported_too_old(log: list, retain
         assert changes.keys() == state.keys()
         assert all(changes[name] == state[name] for name in changes.keys() - past.uncertain)
         assert catalog.history.floor or not past.uncertain
+
+
+async def test_past_state_has_the_split_of_its_time() -> None:
+    catalog = Catalog()
+    for index, (name, version) in enumerate(["a1", "b2", "a3"], 1):
+        command = SetRouting(name, RoutingRule({version: 100}))
+        apply_entry(catalog, index, LogBatch(10 * index, [[command]], [], 10 * index))
+
+    async def versions(time_ms: int) -> list[str]:
+        rule = (await service_at(catalog, "a", time_ms)).rule
+        return [] if rule is None else list(rule.shares)
+
+    assert [await versions(time_ms) for time_ms in (5, 25, 30)] == [[], ["1"], ["3"]]
+    catalog.rule_history.changes.clear()
+    assert await versions(35) == ["3"]
 
 
 @given(LOGS, st.sampled_from(["", "a"]), st.integers(1, 5), st.integers(0, 9))
