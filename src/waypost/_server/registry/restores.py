@@ -18,7 +18,7 @@ from waypost.errors import WaypostError
 from waypost.model import is_resolvable
 
 RETURN_MS: Final = 10_000
-"""How long after a restore DNS and Consul lookups fail for a service without a confirmed instance.
+"""How long after a restore lookups fail that would replace a client's cache with the backup.
 
 Python providers and agents return within this time. A longer one would lock out new consumers of a
 service whose providers renew rarely.
@@ -26,6 +26,10 @@ service whose providers renew rarely.
 MARK_WAIT_S: Final = 5.0
 """How long a node that needs no peer delays its start for the mark, which takes a single write."""
 PENDING: Final = "The registry was restored, and has not written its first entry yet."
+RECENT: Final = (
+    "The registry was just restored, and is waiting for providers to return. Try again in a few "
+    "seconds."
+)
 
 
 class Restore:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import dns.rcode
 import pytest
@@ -19,6 +20,7 @@ from waypost._client import live_views
 from waypost._protocol.commands import Attach, Expire, Register
 from waypost._protocol.health_checks import Check
 from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.cluster import site_link
 from waypost._server.cluster.disaster_recovery import force, plan
@@ -158,9 +160,17 @@ async def test_lookups_fail_briefly_without_a_confirmed_instance(
     for service in ("orders", "newer-than-the-backup"):
         await server.request(f"/v1/health/service/{service}?passing", 500)
         assert (await dig(server, f"{service}.service.waypost")).rcode() == dns.rcode.SERVFAIL
+        await server.request(f"/nacos/v1/ns/instance/list?serviceName={service}", 503)
+        await server.request(f"/eureka/apps/{service}", 503)
+    for path in ("apps", "apps/delta", "vips/orders"):
+        await server.request(f"/eureka/{path}", 503)
+    with pytest.raises(Unavailable, match="restored"):
+        XdsStreams(server.registry.unfiltered).begin(Mock())
 
     monkeypatch.setattr(restores, "RETURN_MS", 0)
     assert [await hosts(server, name) for name in (CONSUL, DNS)] == ["1", "1"]
+    assert await usable_hosts(server, "/eureka/apps/ORDERS") == "1"
+    await server.request("/eureka/apps")
 
 
 @pytest.mark.parametrize("shares", [{"old": 100}, {"old": 100, "new": 0}, {"old": 90, "new": 10}])

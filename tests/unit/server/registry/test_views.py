@@ -128,7 +128,13 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
 }
 """Members whose result omits hidden entries."""
 
-TESTED_SEPARATELY = {"on_checks", "on_site_change", "lock_sessions.find", "awaits_providers"}
+TESTED_SEPARATELY = {
+    "on_checks",
+    "on_site_change",
+    "lock_sessions.find",
+    "awaits_providers",
+    "require_providers",
+}
 TABLES = {
     "catalog": catalog_reader.CatalogReader,
     "services": catalog_reader.ServiceCounts,
@@ -220,6 +226,8 @@ async def test_recent_restore_reveals_no_hidden_service(monkeypatch: pytest.Monk
 
         with pytest.raises(Denied):
             view.awaits_providers(SECRET)
+        with pytest.raises(Denied):
+            view.require_providers(SECRET)
 
 
 @pytest.mark.parametrize("member", OMITTED)

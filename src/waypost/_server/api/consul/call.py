@@ -33,6 +33,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.restores import RECENT
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, json_array
@@ -178,11 +179,7 @@ class Call:
         reads = self.reads if query.datacenter else self.reads.across_sites()
         if name != OWN_SERVICE and reads.awaits_providers(name):
             # Consul's clients recognize the first words as a temporary error, and keep their lists.
-            raise ConsulError(
-                500,
-                f"No cluster leader: The registry was just restored, and no provider of {name!r} "
-                "has returned yet. Try again in a few seconds.",
-            )
+            raise ConsulError(500, f"No cluster leader: {RECENT}")
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
         across = self.reads.across_sites()

@@ -208,6 +208,7 @@ class CatalogView:
 
         Requests at the same catalog revision share one response.
         """
+        self._reads.require_providers()
 
         async def build() -> tuple[list[bytes], int]:
             body = await (self._all(form) if what == "all" else self._delta(form))
@@ -262,6 +263,7 @@ class CatalogView:
 
     async def application(self, service: ServiceName, form: Form) -> list[bytes] | None:
         """Encode one application, or return None if it has no instances."""
+        self._reads.require_providers(service)
         shown = await self._service(service)
         if shown is None:
             self._reads.require_sites(service)
@@ -301,6 +303,7 @@ class CatalogView:
         ``field`` is either ``vipAddress`` or ``secureVipAddress``. If no instance matches, encode
         an empty list, because an error response would cause clients to keep their outdated list.
         """
+        self._reads.require_providers()
         revision, counts, parts = (
             self._reads.catalog.revision,
             Counter[Status](),

@@ -243,13 +243,13 @@ class NacosApi(HttpApi[_Route]):
 
     async def _service_info(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
-        hosts.require_sites()
+        hosts.require_complete()
         info = hosts.service_info(given.clusters or given.cluster_name, given.healthy_only)
         return info | {"name": given.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
 
     async def _hosts(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
-        hosts.require_sites()
+        hosts.require_complete()
         return hosts.hosts(given.cluster_name, given.healthy_only)
 
     async def _host(self, given: NacosParameters) -> object:

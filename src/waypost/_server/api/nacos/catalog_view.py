@@ -193,8 +193,9 @@ class HostList:
         """Whether ``prepare`` must be awaited before the hosts are read."""
         return not self.is_current and is_large(self._rows())
 
-    def require_sites(self) -> None:
-        """Raise ``MissingSites`` if a missing site may have the only usable hosts."""
+    def require_complete(self) -> None:
+        """Raise ``Unavailable`` if a restore or a missing site may hide the only usable hosts."""
+        self.reads.require_providers(*self.services)
         self.reads.require_sites(*self.services)
 
     async def prepare(self) -> None:

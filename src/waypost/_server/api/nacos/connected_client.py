@@ -434,7 +434,7 @@ class ConnectedClient(GrpcConnection):
     ) -> bytes:
         """Handle a query for a service, or a change to a subscription."""
         if isinstance(request, payloads.ServiceQueryRequest):
-            hosts.require_sites()
+            hosts.require_complete()
             return hosts.query_response(request.cluster or "", bool(request.healthy_only))
         client = self._subscriber
         if client is None or self.is_closed:
@@ -442,7 +442,7 @@ class ConnectedClient(GrpcConnection):
         clusters = request.clusters or ""
         info, key = hosts.service_info(clusters), (hosts.name, clusters)
         if request.subscribe:
-            hosts.require_sites()
+            hosts.require_complete()
             self._node.admit("watch")
             client.subscribe(key, ServiceSubscription(client, principal, hosts, clusters))
         else:

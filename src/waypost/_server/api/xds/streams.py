@@ -94,6 +94,7 @@ class XdsStreams:
         Raise ``Unavailable`` or ``Overloaded`` if this node cannot serve the stream.
         """
         self._reads.admit("watch")
+        self._reads.require_providers()
         if self._reads.age_ms == AGE_UNKNOWN_MS and not self._reads.revision:
             raise Unavailable(
                 "This node has had no contact with a leader yet, so its catalog may be "

@@ -20,7 +20,7 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watches import Reader, Watcher, WatchOptions
-from waypost._server.registry.restores import Restore
+from waypost._server.registry.restores import RECENT, Restore
 from waypost._server.registry.writes.admission import Kind
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, UnknownInstance, UnknownService
@@ -293,6 +293,14 @@ class ReadView(ABC):
         """
         restore = self.restore
         return restore.is_recent and restore.lacks_confirmed(self.catalog.rows(name))
+
+    def require_providers(self, *names: ServiceName) -> None:
+        """Raise ``Unavailable`` if all names await their providers (see ``awaits_providers``).
+
+        A response with many services passes no name, and is refused while the restore is recent.
+        """
+        if self.restore.is_recent and all(map(self.awaits_providers, names)):
+            raise Unavailable(RECENT)
 
     def require_sites(self, *names: ServiceName, ages_ms: Mapping[str, int] | None = None) -> None:
         """Raise ``MissingSites`` if none of the names can be resolved without a missing site."""

@@ -223,6 +223,7 @@ async def test_node_without_leader_contact_rejects_streams() -> None:
         across_sites=lambda: SimpleNamespace(missing_sites=None),
         on_site_change=lambda _: None,
         admit=lambda _: None,
+        require_providers=lambda: None,
         age_ms=AGE_UNKNOWN_MS,
         revision=0,
     )
