@@ -15,8 +15,8 @@ sent first and in one batch. ``disconnected`` runs when the connection is lost.
 
 import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
@@ -38,6 +38,7 @@ from waypost._protocol.identities import WARN_OF_END_MS
 from waypost.errors import (
     CutOff,
     Invalid,
+    TimedOut,
     TokenExpired,
     Unauthenticated,
     Unavailable,
@@ -201,6 +202,32 @@ class Channel:
         if connection := await self._connected_within(CACHE_AFTER_S):
             return connection
         raise self.unavailable()
+
+    @asynccontextmanager
+    async def unless_silent(self, is_cached: Callable[[], bool]) -> AsyncGenerator[None]:
+        """Interrupt a lookup that can use the cache once the node is silent for ``CACHE_AFTER_S``.
+
+        Raises:
+            TimedOut: The lookup was interrupted.
+        """
+        timer: asyncio.TimerHandle
+
+        def look(since: float) -> None:
+            nonlocal timer
+            if (connection := self.connection) is not None and connection.last_contact_at > since:
+                since = connection.last_contact_at
+                timer = self._loop.call_at(since + CACHE_AFTER_S, look, since)
+            elif is_cached():
+                limit.reschedule(0)
+
+        timer = self._loop.call_later(CACHE_AFTER_S, look, self._loop.time())
+        try:
+            async with asyncio.timeout(None) as limit:
+                yield
+        except TimeoutError:
+            raise TimedOut("The registry does not respond. Try again.") from None
+        finally:
+            timer.cancel()
 
     async def _connected_within(self, outage_s: float) -> Connection | None:
         with suppress(TimeoutError):

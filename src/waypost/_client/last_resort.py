@@ -74,6 +74,11 @@ LOAD_WAIT_S: Final = 0.5
 
 The time covers a request and a connection to a distant instance, but not a connection's timeout.
 """
+CACHED_LOAD_WAIT_S: Final = 0.1
+"""The same wait for a view from the cache, which must be usable within a second of its start.
+
+The cache lists the expired instances, so the time only has to cover a refused connection.
+"""
 SKIP_S: Final = 30.0
 """How long an instance is not used after consecutive calls have had no response.
 

@@ -25,10 +25,10 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
-from waypost._client.channel import CACHE_AFTER_S, Channel
+from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
-from waypost._client.last_resort import LOAD_WAIT_S, LastResort
+from waypost._client.last_resort import CACHED_LOAD_WAIT_S, LOAD_WAIT_S, LastResort
 from waypost._client.node_progress import POLL, NodeProgress
 from waypost._client.service_cache import (
     CachedService,
@@ -213,7 +213,8 @@ class LiveView:
     async def last_resort_loaded(self) -> None:
         """Wait until the subscribers have the instances that expired before they subscribed."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(LOAD_WAIT_S):
+            is_cached = self.view.source != "follower"
+            async with asyncio.timeout(CACHED_LOAD_WAIT_S if is_cached else LOAD_WAIT_S):
                 while self.last_resort.is_loading:
                     await self._changed.wait()
         self.settle(at_any_cost=True)
@@ -222,25 +223,25 @@ class LiveView:
         channel = self._views.channel
         # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
         cached = self.cached()
-        has_instances = cached is not None and any(map(is_resolvable, cached.records))
+        has_instances = cached is not None and (
+            any(map(is_resolvable, cached.records)) or bool(cached.last_resort())
+        )
         try:
-            connection = await (
+            await (
                 channel.connected_promptly() if has_instances else channel.connected(patient=False)
             )
         except Unavailable:
             self._recall()
             if self.is_known:
                 return
-            connection = await channel.connected()
+            await channel.connected()
         if self.is_known or self.error is not None or self._missing is not None:
             return
-        contact_at = connection.last_contact_at
         try:
-            async with asyncio.timeout(CACHE_AFTER_S if has_instances else None):
+            async with channel.unless_silent(lambda: has_instances):
                 await self._changed.wait()
-        except TimeoutError:
-            if connection.last_contact_at == contact_at:
-                self._recall()
+        except Unavailable:
+            self._recall()
 
     def _recall(self) -> None:
         """Load the view from the cache, because the registry cannot provide it."""
@@ -253,8 +254,7 @@ class LiveView:
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
             self.rule = self._views.cache.rule_of(known)
             self._notify(self.view.load(known.cluster, records, source))
-            if time.time() * 1000 < known.as_of_ms + wire.EXPIRED_MS:
-                self.last_resort.recall(known.expired)
+            self.last_resort.recall(known.last_resort())
 
     # Connection events
 

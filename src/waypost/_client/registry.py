@@ -530,8 +530,9 @@ class Registry:
         """Look up the instances of a service.
 
         A result from the registry is never older than one this client has already seen. If the
-        registry is unreachable, or a node without a quorum has older data than the cache, the last
-        cached result is returned, unless ``consistency`` or ``max_stale`` is set.
+        registry is unreachable or silent for 0.7 seconds, or a node without a quorum has older data
+        than the cache, the last cached result is returned, unless ``consistency`` or ``max_stale``
+        is set.
 
         Args:
             service: The service name, such as "orders" or "team-a/orders".
@@ -567,14 +568,20 @@ class Registry:
             ages_ms = site_ages_ms(self._cached(service)) if self._core.site_names else None
             return wire.Resolve(service, query, consistency, stale_ms, self._channel.seen, ages_ms)
 
+        def cached() -> ResolveResult | None:
+            return None if wants_fresh else self._recall(service, query)
+
+        def has_instances() -> bool:
+            return (recalled := cached()) is not None and bool(recalled.records)
+
         async def connect() -> Connection:
-            recalled = None if wants_fresh else self._recall(service, query)
-            if recalled is not None and recalled.records:
+            if has_instances():
                 return await self._channel.connected_promptly()
-            return await self._channel.connected(patient=recalled is None)
+            return await self._channel.connected(patient=cached() is None)
 
         try:
-            body = await self._requests.send(wire.RESOLVE, request, connect=connect)
+            async with self._channel.unless_silent(has_instances):
+                body = await self._requests.send(wire.RESOLVE, request, connect=connect)
         except Unavailable as error:
             recalled = None if wants_fresh else self._fall_back(service, query, error)
             if recalled is None:

@@ -28,6 +28,7 @@ import msgspec
 from waypost._client.os_threads import run_in_thread
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.wire import EXPIRED_MS
 from waypost.model import (
     AS_OF_KEY,
     Instance,
@@ -110,6 +111,10 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The expired instances that were in use as a last resort."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file."""
+
+    def last_resort(self) -> list[Record]:
+        """Return the expired instances, unless the registry would have forgotten them by now."""
+        return self.expired if time.time() * 1000 < self.as_of_ms + EXPIRED_MS else []
 
 
 def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedService) -> bool:

@@ -3,10 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
+from time import time_ns
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, scripted
@@ -86,16 +89,58 @@ async def test_cache_is_used_within_a_second_if_all_nodes_are_silent(
 
 
 @on_virtual_time
+@BOTH_LOOKUPS
+@pytest.mark.parametrize("sends_last_frame", [False, True])
 async def test_cache_is_used_within_a_second_if_the_connected_node_is_silent(
-    tmp_path: Path,
+    tmp_path: Path, watches: bool, sends_last_frame: bool
 ) -> None:
     async with scripted() as node:
         address = await fill_cache(tmp_path, [node], [record("old")])
         async with connect_here(address, cache_dir=tmp_path) as registry:
             await core_of(registry).channel.connected()
             node.is_silent, began_s = True, now_s()
+            if sends_last_frame:
+                asyncio.get_running_loop().call_later(0.1, node.peer.send, wire.PONG, 0, 0)
 
-            assert await source_of_lookup(registry, watches=True) == "disk"
+            assert await source_of_lookup(registry, watches=watches) == "disk"
+            assert now_s() - began_s < 1
+
+
+@on_virtual_time
+@pytest.mark.parametrize("is_fresh", [False, True])
+async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
+    tmp_path: Path, is_fresh: bool
+) -> None:
+    async with scripted() as node:
+        serve(node, port=1)
+        respond = node.responders[wire.RESOLVE]
+        node.responders[wire.RESOLVE] = partial(asyncio.get_running_loop().call_later, 0.9, respond)
+        address = await fill_cache(tmp_path, [node], [record("old")] if is_fresh else [])
+        async with connect_here(address, cache_dir=tmp_path) as registry:
+            result = await registry.resolve("orders", max_stale=60 if is_fresh else None)
+
+            assert result.source == "follower"
+
+
+@on_virtual_time
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_cached_last_resort_is_picked_within_a_second(
+    tmp_path: Path, is_connected: bool
+) -> None:
+    async with scripted() as node, tcp_server(lambda *_: asyncio.sleep(0)) as port:
+        cache = ServiceCache(tmp_path, str(node.address))
+        expired = replace(record("old", host="127.0.0.1", port=port), suspect=True)
+        known = cache.known("orders", "c1", time_ns() // 1_000_000, [], 1)
+        cache.remember(replace(known, expired=[expired]))
+        await cache.close()
+        node.is_silent = not is_connected
+        async with connect_here(str(node.address), cache_dir=tmp_path) as registry:
+            if is_connected:
+                await core_of(registry).channel.connected()
+            node.is_silent, began_s = True, now_s()
+
+            async with registry.service("orders").call() as instance:
+                assert instance.id == "old"
             assert now_s() - began_s < 1
 
 
