@@ -139,6 +139,11 @@ def _update_rates(endpoint: TrackedEndpoint, failed: int) -> None:
     endpoint.lasting_failure_rate += (failed - endpoint.lasting_failure_rate) * step
 
 
+def fails_often(endpoint: TrackedEndpoint) -> bool:
+    """Return True if an instance fails or rejects too many calls to be normal for any service."""
+    return endpoint.failure_rate + endpoint.rejection_rate > _FAILING
+
+
 def why_failing(
     endpoint: TrackedEndpoint, failure: Failure, peers: Sequence[TrackedEndpoint]
 ) -> str:

@@ -1,8 +1,11 @@
 """Reduces the traffic share of instances that reject more calls than their peers.
 
-An overloaded instance is not broken, so it is never ejected. Its share is halved repeatedly as its
+An overloaded instance is not broken, so it is not ejected. Its share is halved repeatedly as its
 rejection rate rises, until it receives about as many calls as it can serve. Rejections that all
 instances return, such as those of a per-user rate limit, reduce no share.
+
+Shares do not move calls between versions. A canary that rejects every call is therefore ejected if
+its rollout cannot stop it.
 """
 
 from collections.abc import Sequence
@@ -34,6 +37,8 @@ The expiry lets a consumer that makes few calls notice a recovery.
 """
 _HOLD_NS_MAX: Final = 20_000_000_000
 """The longest time for which a share stays reduced, which equals the first ejection."""
+_BROKEN_AFTER: Final = 8
+"""The consecutive rejections from which a canary is broken. A merely busy one accepts some."""
 
 
 def note_rejection(endpoint: TrackedEndpoint, now_ns: int) -> None:
@@ -45,6 +50,15 @@ def note_rejection(endpoint: TrackedEndpoint, now_ns: int) -> None:
 def note_acceptance(endpoint: TrackedEndpoint) -> None:
     endpoint.rejections = 0
     endpoint.rejection_rate = min(endpoint.rejection_rate, _RECOVERING_RATE) * (1 - _STEP)
+
+
+def why_broken(endpoint: TrackedEndpoint, rivals: Sequence[TrackedEndpoint]) -> str:
+    """Return the reason to eject an instance that has just rejected a call, or ""."""
+    if endpoint.rejections >= _BROKEN_AFTER and any(
+        each.calls and not (each.rejections or each.strikes) for each in rivals
+    ):
+        return "it rejects every call, and another version does not"
+    return ""
 
 
 def reductions(endpoints: Sequence[TrackedEndpoint], now_ns: int) -> dict[TrackedEndpoint, float]:

@@ -114,7 +114,12 @@ class ServicePool:
         self._why_none = why_none(service, ())
 
     def replace(
-        self, records: Iterable[Record], *, excluded: int = 0, rule: RoutingRule | None = None
+        self,
+        records: Iterable[Record],
+        *,
+        excluded: int = 0,
+        rule: RoutingRule | None = None,
+        can_report: bool = True,
     ) -> None:
         """Replace the instances of the pool, and keep the statistics of those that remain.
 
@@ -124,6 +129,7 @@ class ServicePool:
             excluded: The number of instances that the caller's filters left out of ``records``.
                 It is only used to explain why the pool is empty.
             rule: The service's routing rule, which splits the calls between versions.
+            can_report: Whether the rule's rollout learns the outcomes of this pool's calls.
         """
         records = sorted(records, key=lambda record: record.instance.id)
         known = {record.instance.id: self._endpoint_of(record) for record in records}
@@ -144,7 +150,7 @@ class ServicePool:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
             self._why_none = why_none(self._service, records, excluded)
-        self._routing.replace(self.endpoints, expected, rule)
+        self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._share_out(now_ns)
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
@@ -286,6 +292,8 @@ class ServicePool:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
         why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
+        if not ok and outcome != "client_error" and self._routing.note_failure(endpoint, now_ns):
+            self._due_ns = now_ns
         is_sound = ok and endpoint.failure_rate + endpoint.rejection_rate < 0.001
         is_known = is_sound and elapsed_ns < KNOWN_S * 1e9
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
@@ -310,7 +318,7 @@ class ServicePool:
             overload.note_rejection(endpoint, now_ns)
             if endpoint.load_weight > _SPILL_WEIGHT:
                 self._spills_until_ns = now_ns + _SPILL_NS
-            return ""
+            return overload.why_broken(endpoint, self._routing.rivals_of_canary(endpoint))
         if outcome in ("success", "client_error"):
             self._served_ns = now_ns
             overload.note_acceptance(endpoint)

@@ -5,7 +5,8 @@ Invariants:
 - Calls follow the order of ``_protocol.preference``. A first attempt goes to the best tier of
   versions. A retry leaves a tier only if it has tried all of its instances, and all are suspect.
 - During a rollout, only the registry's health states take a version's share away. Otherwise, a
-  consumer would avoid a bad version, and the rollout would not see its failures.
+  consumer would avoid a bad version, and the rollout would not see its failures. The exception
+  is a rollout that cannot see them, or that has seen enough and has not rolled back.
 - A group is published only after its policy has instances, and a published ``Versions`` object is
   not changed, so a pick needs no lock.
 """
@@ -17,7 +18,8 @@ from typing import Final
 from waypost._balance.affinity import Affinity
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.group import Group
+from waypost._balance.group import Group, sample_of
+from waypost._balance.outliers import fails_often
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import PolicyName, create_policy
 from waypost._balance.split import Split, golden_sequence
@@ -32,6 +34,12 @@ _ATTEMPTS_PER_VERSION: Final = 2
 One failure is usually the instance's fault, and leaving the version then would send all retries to
 a small canary. With the default of three attempts, the last one still escapes a broken version.
 """
+FAILING_SECONDS_MAX: Final = 20
+"""The number of different seconds in which a canary may fail before it is treated like any version.
+
+A rollout needs at most four report intervals and about 20 failures for its verdict. If the rule has
+not changed by then, the registry cannot write, or it ignores or lacks this consumer's reports.
+"""
 
 
 def _may_be_spare(record: Record) -> bool:
@@ -43,11 +51,18 @@ class Versions:
     """The usable versions of a service that has a routing rule, and their current shares."""
 
     def __init__(
-        self, rule: RoutingRule, groups: Mapping[str, Group], points: Iterator[int], now_ns: int
+        self,
+        rule: RoutingRule,
+        groups: Mapping[str, Group],
+        points: Iterator[int],
+        now_ns: int,
+        *,
+        is_rollout: bool,
     ) -> None:
         """Compute the shares. At least one of the groups must have a share in the rule."""
         self._groups = groups
-        self.is_rollout = rule.rollout is not None and rule.rollout.is_active
+        self.is_rollout = is_rollout
+        """Whether a rollout compares the versions, and can be relied on to roll back."""
         shares = rule.shares_among(groups)
         ejected = [] if self.is_rollout else [v for v in shares if groups[v].is_ejected(now_ns)]
         self.ejected = ejected if len(ejected) < len(shares) else []
@@ -82,6 +97,11 @@ class Routing:
         self._policy: PolicyName | PolicyFunction = policy
         self._zone, self._random, self._clock = zone, random, clock
         self._rule: RoutingRule | None = None
+        self._canary: str | None = None
+        """The new version of the active rollout, if there is one."""
+        self._patience = self._next_second_ns = 0
+        """The remaining seconds of ``FAILING_SECONDS_MAX``, and the start of the next one."""
+        self._can_report = True
         self._points: Iterator[int] | None = None
         self._whole = self._new_group()
         """The instances of the best tier. The group is used only if that tier has no shares."""
@@ -106,9 +126,15 @@ class Routing:
         usable: tuple[TrackedEndpoint, ...],
         expected: Sequence[TrackedEndpoint],
         rule: RoutingRule | None,
+        *,
+        can_report: bool,
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``share_out``."""
-        self._rule, self._next_groups = rule, {}
+        if rule != self._rule:
+            self._patience = FAILING_SECONDS_MAX
+        rollout = None if rule is None else rule.rollout
+        self._canary = rollout.version if rollout is not None and rollout.is_active else None
+        self._rule, self._next_groups, self._can_report = rule, {}, can_report
         if rule is not None and usable:
             members: dict[str, list[TrackedEndpoint]] = {}
             for endpoint in expected:
@@ -135,7 +161,9 @@ class Routing:
         serving = whole.endpoints
         if rule and (shares := rule.shares_among(groups)):
             self._points = self._points or golden_sequence(self._random)
-            self.versions = versions = Versions(rule, groups, self._points, now_ns)
+            is_rollout = self._canary is not None and self._can_report and self._patience > 0
+            versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
+            self.versions = versions
             for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
                 endpoint.why = f"ejected because {endpoint.why_ejected}"
             serving += tuple(each for version in shares for each in groups[version].spares)
@@ -152,6 +180,20 @@ class Routing:
             serving += tuple(each for group in lower for each in group.endpoints + group.spares)
         self.groups, self._lower_tiers, self.serving = groups, lower_tiers, serving
         return min(dues_ns)
+
+    def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
+        """Record a failed or rejected call. Return True if ``share_out`` must follow."""
+        is_canary = endpoint.instance.version == self._canary
+        if (
+            is_canary
+            and self._patience
+            and now_ns >= self._next_second_ns
+            and fails_often(endpoint)
+        ):
+            self._patience -= 1
+            self._next_second_ns = now_ns + 1_000_000_000
+            return not self._patience
+        return False
 
     def for_retry(
         self, tried: Iterable[TrackedEndpoint], digest: bytes | None
@@ -197,6 +239,13 @@ class Routing:
             group = self.groups.get(endpoint.instance.version)
             return (group.endpoints, group.preferred) if group else ((), ())
         return self._whole.endpoints, self._preferred
+
+    def rivals_of_canary(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
+        """Return some instances of other versions, if no rollout judges this canary instance."""
+        canary = self._canary
+        if endpoint.instance.version != canary or not self.versions or self.versions.is_rollout:
+            return ()
+        return [each for each in sample_of(self._preferred) if each.instance.version != canary]
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a usable instance's version receives no calls, or ""."""

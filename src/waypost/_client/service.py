@@ -40,7 +40,6 @@ from waypost._client.traffic import (
     TrafficReporter,
 )
 from waypost._protocol.queries import select
-from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import bucket_of
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
@@ -445,23 +444,15 @@ class LiveService:
         """Update the records and the pool from the view."""
         registered = self.live_view.view.records.values()
         records = tuple(select(registered, self._query))
-        rule = self._rule_for(records)
+        rule = self.live_view.rule
         candidates = self.live_view.last_resort.records_for(self, self._query, records, rule)
+        is_local = not any(record.site for record in records)  # Other sites get no reports.
+        can_report = is_local and self.traffic is not None and self.live_view.can_report
+        excluded = len(registered) - len(records)
         with self._lock:
             self.records = records
-            self.pool.replace(candidates, excluded=len(registered) - len(records), rule=rule)
+            self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
             self.is_ready = self.live_view.view.source is not None
-
-    def _rule_for(self, records: tuple[Record, ...]) -> RoutingRule | None:
-        """Return the routing rule, without its rollout if the rollout cannot see these calls.
-
-        The pool lets a failing version keep its share during a rollout, which only helps if the
-        failures are reported. Calls to other sites are never reported.
-        """
-        rule, can_report = self.live_view.rule, self.traffic and self.live_view.can_report
-        if rule is None or (can_report and not any(record.site for record in records)):
-            return rule
-        return msgspec.structs.replace(rule, rollout=None)
 
 
 class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):

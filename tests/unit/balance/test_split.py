@@ -168,6 +168,56 @@ def test_rollout_restores_the_share_of_an_ejected_version() -> None:
     assert consumer.call(100, only("new", "failed_before_sending"))["new"] >= 18
 
 
+CANARY_FAULTS = pytest.mark.parametrize("outcome", ["failed_after_sending", "overloaded"])
+
+
+@CANARY_FAULTS
+def test_failing_canary_loses_its_share_if_no_rollback_follows(outcome: Outcome) -> None:
+    consumer, failing = Consumer(fleet(old=2, new=2), ROLLOUT, "random"), only("new", outcome)
+
+    def failures_in(seconds: int) -> int:
+        failures = 0
+        for _ in range(seconds):
+            consumer.now_ns += 1_000 * MS
+            failures += consumer.call(25, failing)["new"]
+        return failures
+
+    assert failures_in(20) == pytest.approx(100, abs=3)
+    failures_in(5)
+    consumer.pool.replace(fleet(old=2, new=2), rule=ROLLOUT)
+    assert failures_in(20) <= 10
+    consumer.pool.replace(fleet(old=2, new=2), rule=replace(ROLLOUT, revision=2))
+    assert failures_in(10) == pytest.approx(50, abs=3)
+
+
+def test_rare_errors_of_a_canary_do_not_use_up_its_share() -> None:
+    consumer = Consumer(fleet(old=2, new=1), ROLLOUT, "random")
+    for _ in range(30):
+        consumer.now_ns += 1_000 * MS
+        consumer.call(95)
+        consumer.call(5, only("new", "failed_after_sending"))
+
+    assert consumer.call(200, only("new", "failed_after_sending"))["new"] >= 38
+
+
+@CANARY_FAULTS
+def test_canary_loses_its_share_without_reports_until_it_recovers(outcome: Outcome) -> None:
+    consumer = Consumer([], None, "random")
+    consumer.pool.replace(fleet(old=2, new=2), rule=ROLLOUT, can_report=False)
+
+    assert consumer.call(500, only("new", outcome))["new"] <= 20
+    assert "gets 0% (ejected because it" in str(consumer.pool.explain(None))
+    consumer.now_ns += 60_000 * MS
+    assert consumer.call(200)["new"] == pytest.approx(40, abs=3)
+
+
+def test_canary_keeps_its_share_if_all_versions_reject_calls() -> None:
+    consumer = Consumer([], None, "random")
+    consumer.pool.replace(fleet(old=2, new=1), rule=ROLLOUT, can_report=False)
+
+    assert consumer.call(500, only("", "overloaded"))["new"] == pytest.approx(100, abs=3)
+
+
 def test_one_bad_instance_is_still_ejected_during_a_rollout() -> None:
     consumer = Consumer(fleet(old=3, new=3), ROLLOUT, "round_robin")
     calls = consumer.call(500, only("new-0", "failed_before_sending"))
