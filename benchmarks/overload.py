@@ -274,6 +274,7 @@ def main() -> None:
         "One hangs, 50%": Scenario("hung", 1, 0.5),
         "One hangs, 50%, registry down": Scenario("hung", 1, 0.5, has_registry=False),
         "One hangs, 60%": Scenario("hung", 1, 0.6),
+        "One hangs, 60%, registry down": Scenario("hung", 1, 0.6, has_registry=False),
         "All return 503": Scenario("all reject", 1, 0.5),
     }
     _print_table(faults, _failures)

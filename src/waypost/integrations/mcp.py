@@ -17,6 +17,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from time import monotonic
 from typing import Any, Final, Unpack
 
@@ -57,6 +58,8 @@ HINTS_LAST_S: Final = 30.0
 
 The hints change only when the server is redeployed, so they rarely need to be fetched again.
 """
+RELIST_S: Final = 1.0
+"""The shortest pause after a failed tool listing, so that not every call causes another."""
 _HOSTS: Final = ("name", "address", "localhost")
 """The forms of the ``Host`` header, in the order in which they are tried.
 
@@ -113,6 +116,8 @@ class _McpServer:
         Read-only tools map to GET, idempotent tools to PUT, and all other tools to POST.
         """
         self.hints_end_s = 0.0
+        self.unlisted_s = -inf
+        """The start of the latest tool listing that has failed."""
         self.listing = asyncio.Lock()
 
 
@@ -208,12 +213,17 @@ class AsyncTransport(Httpx2Transport):
         if known.methods and known.listing.locked():
             return
         async with known.listing:
-            if monotonic() < known.hints_end_s:
+            began_s, endpoints = monotonic(), route.service.pool.serving
+            # Like a retry, another listing would only add load while no replica serves calls.
+            is_failing = all(each.served_s < known.unlisted_s for each in endpoints)
+            if began_s < known.hints_end_s or is_failing:
                 return
             methods = await list_hints(message, call.headers, post)
-            known.hints_end_s = monotonic() + (1 if methods is None else HINTS_LAST_S)
-            if methods is not None:
-                known.methods = methods
+            known.hints_end_s = monotonic() + (RELIST_S if methods is None else HINTS_LAST_S)
+            if methods is None:
+                known.unlisted_s = began_s
+            else:
+                known.methods, known.unlisted_s = methods, -inf
 
 
 def _error(status: int, message: JsonRpc, text: str) -> httpx2.Response:

@@ -86,6 +86,28 @@ async def test_stream_resumes_on_its_replica_until_id_is_evicted(
         assert len(await resume("old")) == 2
 
 
+async def test_overloaded_server_gets_no_retries_and_no_more_tool_listings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("waypost.integrations.mcp.RELIST_S", 0)
+    listings, status = list[bool](), 503
+
+    def respond(request: web.Request) -> web.Response:
+        listings.append(request.headers.get("mcp-method") == "tools/list")
+        return web.Response(status=status)
+
+    call = {"id": 1, "method": "tools/call", "params": {"name": "search"}}
+    async with client_of(respond) as client:
+        for message in [call, {"id": 2, "method": "resources/list"}] * 2:
+            await client.post(URL, json=message)
+        assert listings == [True, True] + [False] * 4
+
+        status = 200
+        for _ in range(2):
+            await client.post(URL, json=call)
+        assert listings[6:] == [False, True, False]
+
+
 async def test_json_rpc_error_is_not_a_failure_of_the_replica() -> None:
     error = {"error": {"code": -32603, "message": "No such file"}}
     async with client_of(lambda _: web.json_response(error, status=500)) as client:

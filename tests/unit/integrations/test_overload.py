@@ -7,10 +7,12 @@ import pytest
 import waypost
 from benchmarks.overload import Fault, Scenario, simulate
 from tests.support.callers import CALLERS, caller
+from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas
 from tests.support.native_peer import Peer
 from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from waypost._protocol import wire
+from waypost.simple import ServiceConsumer, ServiceRegistry
 
 URL = "http://orders/"
 SEEDS = range(10, 11)
@@ -33,6 +35,10 @@ def test_one_faulty_instance_fails_no_call(processes: int, fault: Fault, has_reg
     assert simulate(Scenario(fault, processes, 0.5, bool(has_registry)), SEEDS).failed == 0
 
 
+def test_reports_outweigh_an_old_overdue_call_to_a_busy_instance() -> None:
+    assert simulate(Scenario("hung", 200, 0.6), range(23, 24)).failed == 0
+
+
 @pytest.mark.parametrize("name", CALLERS)
 async def test_general_failure_is_retried_only_once(name: str) -> None:
     async with replicas(*["503"] * 30) as servers, caller(name, servers.balancer()) as call:
@@ -43,7 +49,31 @@ async def test_general_failure_is_retried_only_once(name: str) -> None:
         assert reports[-1].gave_up == "most instances are failing"
 
 
-@pytest.mark.parametrize("name", ["httpx", "aiohttp"])
+@EVERY_CHANNEL
+@pytest.mark.parametrize("fault", ["INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE 0"])
+async def test_general_grpc_failure_is_retried_only_once(kind: str, fault: str) -> None:
+    async with grpc_replicas(*[fault] * 15, count=3) as servers:
+        balancer = servers.balancer(idempotent=["*/Get"])
+        for _ in range(5):
+            await call_grpc(kind, balancer, "Get")
+
+        assert len(servers.requests) == 3 + 4
+
+
+async def test_general_failure_is_retried_only_once_by_the_simple_consumer() -> None:
+    async with replicas(*["503"] * 15) as servers:
+        addresses = ",".join(f"127.0.0.1:{port}" for port in servers.ports)
+        with (
+            ServiceRegistry(f"static:orders={addresses}") as registry,
+            ServiceConsumer("orders", registry) as consumer,
+        ):
+            for _ in range(5):
+                await asyncio.to_thread(consumer.start)
+
+        assert len(servers.requests) == 3 + 4
+
+
+@pytest.mark.parametrize("name", ["httpx", "requests", "aiohttp"])
 @pytest.mark.parametrize("options", [{"hedge": 0.25}, {"attempt_timeout": 0.5}], ids=str)
 @pytest.mark.parametrize(("reported", "attempts"), [("", 2), ("ab", 1)])
 async def test_first_call_follows_the_reports_of_other_consumers(

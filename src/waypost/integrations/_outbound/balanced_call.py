@@ -95,8 +95,8 @@ class BalancedCall(ABC, Generic[_R]):
     _has_timed_out = False
     awaits_reports = False
     """Whether ``another`` must be called again, when the reports of other consumers are there."""
-    _failure: tuple[StartedCall, Cause]
-    """The latest attempt that reached an instance, and then failed or became overdue."""
+    _failure: tuple[StartedCall, Cause, bool]
+    """The latest attempt that failed after sending or became overdue, and whether it has ended."""
     _overdue_after_s = 0.0
     """The time after which the call's first slow attempt became overdue, or 0."""
     _uses_reports = False
@@ -270,7 +270,7 @@ class BalancedCall(ABC, Generic[_R]):
     def note_failure(self, started: StartedCall, cause: Cause, *, has_ended: bool = True) -> None:
         """Record that an attempt has reached its instance, and has failed or is overdue."""
         now_s, route = monotonic(), self.route
-        self._failure = started, cause
+        self._failure = started, cause, has_ended
         self._uses_reports = False
         if cause != "overdue":
             route.throttle.note_error(started.endpoint, now_s)
@@ -458,7 +458,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def _admit(self, endpoint: TrackedEndpoint) -> TrackedEndpoint | None:
         """Apply the throttle to a retry. Return the instance or a better one, or None to refuse."""
-        (started, cause), route, now_s = self._failure, self.route, monotonic()
+        (started, cause, has_ended), route, now_s = self._failure, self.route, monotonic()
         reports = route.reports if self._uses_reports else dict[InstanceId, float]()
         # A retry reaches suspect instances only after the healthy ones, or only before those of a
         # worse version. Instances of the other kind therefore say nothing about this retry.
@@ -472,10 +472,11 @@ class BalancedCall(ABC, Generic[_R]):
         )
         if self._is_retrying and cause != "overdue":
             avoided = avoided or frozenset()
-        elif avoided is None:
-            return None
         elif reports is None and now_s < route.reported_s + REPORTS_WAIT_S:
-            self.awaits_reports = True
+            # A refused hedge is considered again, but a refused retry would fail the call.
+            self.awaits_reports = has_ended or avoided is not None
+            return None
+        elif avoided is None:
             return None
         if endpoint.id in avoided:
             self._avoided = avoided
