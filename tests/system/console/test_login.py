@@ -145,6 +145,7 @@ def test_session_ends_when_its_token_expires(cluster: Secured, page: Page) -> No
     log_in(page, cluster.url("c") + INSTANCE, cluster.allow("eve", "--viewer"))
     newer = json.loads(cluster.run("rotate", "eve", "--old", "1s"))["waypost"]
     expect(page.locator("main")).to_contain_text("Your session has ended")
+    expect(page.locator("main")).to_contain_text("The token of 'eve' has expired")
     submit(page, newer)
     expect(page.locator("h1")).to_contain_text("orders-1")
 

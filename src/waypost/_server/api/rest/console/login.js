@@ -23,7 +23,7 @@ export async function logIn() {
     if (error.status === 401) Object.assign(session, { mode: "enforced", login_refusal: error.message });
   }
   if (isLockedOut(session) || (isWanted && session.mode !== "open" && !session.ends_ms)) {
-    await showPage(session.why_ended || notice);
+    await showPage([notice, session.why_ended].filter(Boolean).join(" "));
   }
   session.check = check;
   setInterval(check, CHECK_MS);
