@@ -52,6 +52,7 @@ def note(d: Deployment, text: str) -> None:
 def run_scenario(d: Deployment, faults: Sequence[Fault]) -> Result:
     """Start each fault halfway through the previous one, and repair all of them together."""
     d.begin_scenario()
+    d.expected.is_only_fault = len(faults) == 1
     for each in faults:
         if each.prepare is not None:
             each.prepare(d)

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from tests.system.deployment.calls import (
     AGENT_CLIENTS,
     CANARY,
@@ -21,6 +23,7 @@ from tests.system.deployment.calls import (
     PYTHON_CLIENTS,
     REFUSED,
     SERVICES,
+    TIMEOUT_S,
     Call,
     Client,
 )
@@ -31,12 +34,14 @@ REVEAL_S: Final = 20.0
 """How long a faulty canary may keep its share of the Python calls. A rollback needs two reports."""
 RETESTS_MAX: Final = 4
 """The later failures that are allowed per ``REVEAL_S``. A new ejection takes about three calls."""
+_SLOW_S: Final = 2 * TIMEOUT_S
+"""A call that takes longer has failed, even if it gets a response. It has time for one retry."""
 _CALLS_MIN: Final = 0.5
 """The fraction of the scheduled calls that must be made. A busy machine skips some."""
 _MARGIN_S: Final = 1.5 * INTERVAL_S
 """Calls this close together count as simultaneous, which includes the control's adjacent calls."""
 _SHARE_WINDOW: Final = 30
-"""A share is checked over this many consecutive calls, so a short excess is not averaged out."""
+"""A share is checked over all calls, and over this many, so that a short excess is noticed too."""
 _DNS_SHARE: Final = 0.5
 """Address records have no weights, so a canary beside one stable instance gets half the calls."""
 _UNLIKELY: Final = 1e-7
@@ -58,6 +63,8 @@ class Expectations:
     canary_shares: dict[str, float]
     """The fraction of each service's calls that its canary should get."""
     is_canary_faulty: bool = False
+    is_only_fault: bool = False
+    """Whether the scenario has a single fault, so that nothing keeps a rollback from the agents."""
     downtimes: list[Downtime] = field(default_factory=list)
 
 
@@ -68,7 +75,7 @@ def judge(calls: Sequence[Call], began: float, ended: float, expected: Expectati
     for client in ("control", *PYTHON_CLIENTS, *AGENT_CLIENTS):
         downtimes = [each for each in expected.downtimes if client in each.clients]
         own = [
-            call
+            _with_deadline(call)
             for call in calls
             if call.client == client
             and began <= call.began < ended
@@ -79,12 +86,19 @@ def judge(calls: Sequence[Call], began: float, ended: float, expected: Expectati
         if client != "control":
             problems += _excess_shares(own, control, expected, began)
             if expected.is_canary_faulty:
-                if client in PYTHON_CLIENTS:
+                if client in PYTHON_CLIENTS or expected.is_only_fault:
                     problems += _late_canary_failures(own, control, began, ended)
                 own = [call for call in own if not _reveals_canary(call)]
             problems += _excess_failures(own, control, began)
         findings += (f"{client}: {problem}" for problem in problems)
     return findings
+
+
+def _with_deadline(call: Call) -> Call:
+    """Fail a slow call at its deadline, so that later failures of the control do not excuse it."""
+    if call.ended - call.began <= _SLOW_S:
+        return call
+    return replace(call, ended=call.began + _SLOW_S, error=call.error or "too slow", version="")
 
 
 class _Control:
@@ -174,8 +188,8 @@ def _excess_shares(
             for call in calls
             if call.service == service and call.version and control.has_stable_instance(call)
         ]
-        for start in range(max(1, len(served) - _SHARE_WINDOW + 1)):
-            window = served[start : start + _SHARE_WINDOW]
+        starts = range(len(served) - _SHARE_WINDOW + 1)
+        for window in *(served[start:][:_SHARE_WINDOW] for start in starts), served:
             canary = [call for call in window if call.version == CANARY]
             is_unweighted = share > 0 and any(call.client == "dns" for call in window)
             if _is_excess(len(canary), len(window), _DNS_SHARE if is_unweighted else share):

@@ -72,6 +72,32 @@ def test_consumers_behind_an_agent_may_fail_one_percent(client: Client) -> None:
     assert "the control survived 4 failed" in findings(failed(client, 9.9, 11.1))
 
 
+def delayed_get(until: float) -> Change:
+    """Let the GET requests at second 10 end at a later time."""
+    return lambda call: (
+        replace(call, ended=until) if call.client == "get" and 9.9 <= call.began < 10.1 else call
+    )
+
+
+def test_slow_success_is_a_failure() -> None:
+    assert "too slow" in findings(delayed_get(20))
+
+
+def test_later_outage_does_not_excuse_a_call_that_never_ends() -> None:
+    assert "get: the control survived" in findings(delayed_get(1e18), failed("control", 30, 35))
+
+
+def test_faulty_canary_must_leave_the_agents_if_nothing_prevents_a_rollback() -> None:
+    lasting = changed("consul", 0, SECONDS, every=4, error="status 500", version="2")
+
+    assert findings(lasting, is_canary_faulty=True) == ""
+    assert "was known" in findings(lasting, is_canary_faulty=True, is_only_fault=True)
+
+
+def test_lasting_excess_of_the_canary_is_found() -> None:
+    assert "has a share of 25%" in findings(changed("get", 0, SECONDS, every=2, version="2"))
+
+
 def test_failure_is_allowed_only_while_the_control_fails() -> None:
     outage = failed("control", 10, 20)
 
