@@ -195,7 +195,7 @@ def test_pause_spans_services_and_nodes_and_is_bounded() -> None:
     assert cluster.nodes["b"].pause.problems() == []
 
 
-@pytest.mark.parametrize(("silent", "alive"), [(2, 0), (3, 7)])
+@pytest.mark.parametrize(("silent", "alive"), [(1, 0), (2, 1), (3, 7)])
 def test_few_silent_providers_are_evicted_on_time(silent: int, alive: int) -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", silent + alive)[:silent])
@@ -203,6 +203,16 @@ def test_few_silent_providers_are_evicted_on_time(silent: int, alive: int) -> No
     cluster.run(9)
 
     assert cluster.registered("orders") == alive
+
+
+def test_two_silent_providers_are_kept_only_if_they_are_one_whole_service() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", 1) + cluster.provide("billing", 1))
+    cluster.run(30)
+    silence(cluster.provide("search", 2))
+    cluster.run(30)
+
+    assert [cluster.usable(name) for name in ("orders", "billing", "search")] == [0, 0, 2]
 
 
 def test_responsive_services_do_not_prevent_a_pause() -> None:

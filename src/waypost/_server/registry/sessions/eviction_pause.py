@@ -9,6 +9,7 @@ A provider whose lease has ended is kept for any of these reasons, unless it was
 - At least ``TOGETHER_MIN`` providers, of any services, fell silent together (see ``silences``), and
   too many instances of one of its services or versions are silent (see ``catalog.eviction``). An
   agent is one provider, together with everything on its machine, even if that is nothing.
+- Two providers fell silent together, and they are all that a service has.
 - Its token has expired (see ``expired_logins``).
 - It has the last instances of a version, whose calls would go to a smaller share (see
   ``silent_versions``). That does not apply to an agent, because a single dead machine must lose its
@@ -27,6 +28,7 @@ The reports are not part of snapshots. Instead, the nodes repeat them during a p
 has restarted or joined learns about the pause before the leases that it monitors end.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
@@ -296,12 +298,22 @@ class EvictionPause:
         # A pause that has begun continues while it is needed, even if some providers return.
         has_begun = was_kept and not silence.is_waiting
         together = TOGETHER_MIN if has_begun else self._silences.count_together(silence)
-        silence.is_waiting = together < TOGETHER_MIN
+        silence.is_waiting = together < TOGETHER_MIN and not (
+            together > 1 and self._shares_silent_service(silence)
+        )
         is_common = together > 1 and any(map(is_needed, silence.services))
         if (is_common and not silence.is_waiting) or self._has_expired_login(silence):
             silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
         awaits_reports = is_common and now_ns < _all_reported_ns(silence, interval_ns)
         return now_ns < silence.keep_until_ns or awaits_reports
+
+    def _shares_silent_service(self, silence: Silence) -> bool:
+        """Return True if one of a provider's services is all silent, and has another provider."""
+        own = Counter(service for service, _ in silence.instances)
+        return any(
+            len(self._silences.of_service(service)) > count and self._is_all_silent(service)
+            for service, count in own.items()
+        )
 
     def _has_expired_login(self, silence: Silence) -> bool:
         return self.logins.explain(silence.owner, silence.since_ns, silence.lease_ns)

@@ -161,12 +161,24 @@ async def test_dead_machine_with_many_providers_counts_once(machines: Machines) 
 
 
 async def test_two_dead_machines_lose_their_services_within_ten_seconds(machines: Machines) -> None:
-    await machines.add("m1", "web")
+    await machines.add("m1", "web", "api")
     await machines.add("m2", "web")
+    await machines.add("m3", "web")
 
     await machines.cut("m1", "m2", seconds=9)
 
-    assert machines.usable() == []
+    assert (machines.usable(), machines.usable("api")) == (["m3"], [])
+
+
+async def test_service_keeps_its_only_two_machines_while_both_are_silent(
+    machines: Machines,
+) -> None:
+    await machines.add("m1", "web")
+    await machines.add("m2", "web")
+
+    await machines.cut("m1", "m2", seconds=30)
+
+    assert machines.usable() == ["m1", "m2"]
 
 
 @pytest.mark.parametrize(
