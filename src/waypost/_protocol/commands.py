@@ -156,7 +156,7 @@ SilenceStage = Literal["overdue", "kept", "heard", "repeated"]
 
 
 class ReportSilence(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
-    """Notify all nodes that a session or a TTL check is silent. The command returns 0.
+    """Notify all nodes that a session or a check is silent. The command returns 0.
 
     The stage is "overdue" when most of the lease has passed, "kept" when the lease has ended but
     eviction is paused, and "heard" when the lease has been renewed. A session's instances become

@@ -31,6 +31,7 @@ from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mar
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
+from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance
@@ -144,6 +145,15 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
         and not record.session
         and record.instance.id not in catalog.services.by_name[record.instance.service].orphans
     ]
+
+
+def has_lock_session(catalog: Catalog, key: CheckKey) -> bool:
+    """Return True if a lock session ends when an existing check becomes critical."""
+    service, instance_id, node, check_id = key
+    node = node or catalog.services.record((service, instance_id)).instance.node
+    references = {check_id, bound_check(service, check_id)}
+    sessions = map(catalog.lock_sessions.find, catalog.lock_sessions.dependent.get(node, ()))
+    return any(each and not references.isdisjoint(depends_on(each)) for each in sessions)
 
 
 # Effects of instance and node commands on checks

@@ -24,4 +24,5 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     status: CheckStatus = "critical"
     if health in ("passing", "warning") and not is_suspect:
         status = "passing" if health == "passing" else "warning"
-    return ProbeResult(status, f"Instance {target} is {'suspect' if is_suspect else health}.")
+    output = f"Instance {target} is {'suspect' if is_suspect else health}."
+    return ProbeResult(status, output, is_silent=is_suspect and health in ("passing", "warning"))

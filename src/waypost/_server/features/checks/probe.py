@@ -45,6 +45,8 @@ class _Responder(msgspec.Struct):
 
     host: str = ""
     address: str = ""
+    has_connected: bool = False
+    """Whether any request of the probe has established its connection."""
 
 
 class Probes:
@@ -64,22 +66,29 @@ class Probes:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
             return await self._run(check)
-        timeout_s = check.probe_timeout_ms / 1000
+        timeout_s, responder = check.probe_timeout_ms / 1000, _Responder()
         try:
-            return await self._follow(check, timeout_s)
+            return await self._follow(check, timeout_s, responder)
         except TimeoutError:
             # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
             # matches that phrase.
             output = f"{_head(check)}: timed out after {timeout_s:g} s."
-            return ProbeResult("critical", output, is_slow=True, is_unreachable=True)
+            is_silent = not responder.has_connected
+            return ProbeResult(
+                "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
+            )
         except NotDialled as error:
             output, is_busy = f"{_head(check)}: {error}", error.is_busy
             return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
         # ValueError is raised if the host name cannot be encoded with IDNA.
         except (OSError, ValueError) as error:
-            is_refused = isinstance(error, ConnectionRefusedError)
-            output = f"{_head(check)}: {_describe_error(error)}"
-            return ProbeResult("critical", output, is_refused=is_refused, is_unreachable=True)
+            return ProbeResult(
+                "critical",
+                f"{_head(check)}: {_describe_error(error)}",
+                is_refused=isinstance(error, ConnectionRefusedError),
+                is_unreachable=True,
+                is_silent=not (responder.has_connected or isinstance(error, ssl.SSLError)),
+            )
 
     async def _run(self, check: Check) -> ProbeResult:
         if self._scripts is None:
@@ -90,10 +99,10 @@ class Probes:
             )
         return await self._scripts.run(check)
 
-    async def _follow(self, check: Check, left_s: float) -> ProbeResult:
+    async def _follow(self, check: Check, left_s: float, responder: _Responder) -> ProbeResult:
         """Probe the target and follow any redirects. All requests together may take ``left_s``."""
         loop = asyncio.get_running_loop()
-        next_check, responder = check, _Responder()
+        next_check = check
         for _ in range(REDIRECTS_MAX + 1):
             await self._dialer.load_names(where(next_check)[0], check.registered_from)
             ends_s = loop.time() + left_s
@@ -114,7 +123,8 @@ class Probes:
 
         async def talk(address: str) -> ProbeResult:
             responder.host, responder.address = host, address
-            return await _exchange(check, address, port, check.tls_server_name or host, context)
+            server_name = check.tls_server_name or host
+            return await _exchange(check, address, port, server_name, context, responder)
 
         # Resolve each name only once per probe. A second lookup could return another server, which
         # would then receive the credentials that are meant for the first one.
@@ -177,7 +187,12 @@ class _ProbeConnection(asyncio.Protocol):
 
 
 async def _exchange(
-    check: Check, address: str, port: int, server_name: str, context: ssl.SSLContext | None
+    check: Check,
+    address: str,
+    port: int,
+    server_name: str,
+    context: ssl.SSLContext | None,
+    responder: _Responder,
 ) -> ProbeResult:
     request = b""
     reader: ResponseReader | None = None
@@ -195,6 +210,7 @@ async def _exchange(
             ssl=context,
             server_hostname=server_name if context is not None else None,
         )
+        responder.has_connected = True
         if reader is None:
             return ProbeResult("passing", f"TCP connect {check.target}: Success")
         return await connection.found

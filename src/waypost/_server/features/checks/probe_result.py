@@ -27,5 +27,10 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """Whether the probe was skipped because too many connections to the target host are open."""
     is_unreachable: bool = False
     """Whether the probe timed out or lost its connection, which may be the node's own fault."""
+    is_silent: bool = False
+    """Whether no connection was established, so the route may have failed instead of the target.
+
+    That includes a refusal, which a firewall can send, and an alias whose target is suspect.
+    """
     elsewhere: Check | None = None
     """Another check that must be run to get the final result, for example after a redirect."""

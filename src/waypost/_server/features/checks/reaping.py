@@ -65,6 +65,8 @@ class Reaper:
         pause = self._node.eviction_pause
         if pause.waits_for_agent(entry.key) or pause.keeps(entry.key):
             return
+        if pause.waits_for_probes(entry.key):
+            return
         if state.service:
             self._proposals.offer(
                 entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms)

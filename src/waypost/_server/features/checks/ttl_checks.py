@@ -17,7 +17,7 @@ from waypost._protocol.health_checks import (
     is_agent_session,
     is_paused_agent,
 )
-from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
+from waypost._server.catalog.checks import has_lock_session
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
@@ -157,14 +157,9 @@ class TtlChecks:
         so it is kept only if its service has no other usable instance. A check that a lock session
         depends on always expires on time.
         """
-        service, instance_id, node, check_id = entry.key
-        catalog, pause = self._node.catalog, self._node.eviction_pause
-        node = node or catalog.services.record((service, instance_id)).instance.node
-        references = {check_id, bound_check(service, check_id)}
-        for name in catalog.lock_sessions.dependent.get(node, ()):
-            lock_session = catalog.lock_sessions.find(name)
-            if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
-                return False
+        if has_lock_session(self._node.catalog, entry.key):
+            return False
+        pause = self._node.eviction_pause
         interval_ns = int(entry.renewal_interval_s * 1e9)
         return pause.waits_for_agent(entry.key, interval_ns) or pause.keeps(
             entry.key, interval_ns=interval_ns, only_if_all_silent=True

@@ -15,6 +15,9 @@ A provider whose lease has ended is kept for any of these reasons, unless it was
   ``silent_versions``). That does not apply to an agent, because a single dead machine must lose its
   services on time.
 
+A check whose probes cannot connect is silent too (see ``features.checks.silent_targets``). No token
+explains that silence, and it holds a version's last instance only if the session is silent as well.
+
 The pause ends ``PAUSE_NS`` after the provider's lease at the latest. The rate limit in
 ``catalog.eviction`` applies afterward. Lock sessions have no instances, so they are never kept.
 
@@ -38,6 +41,7 @@ import msgspec
 from waypost._protocol.commands import ReportSilence, SilenceStage
 from waypost._protocol.health_checks import (
     ALIVE,
+    DIALLED_KINDS,
     CheckKey,
     NodeName,
     agent_session,
@@ -142,7 +146,7 @@ class EvictionPause:
         )
         return [NodeProblem("EvictionPaused", "error", message)]
 
-    # Calls from the code that monitors a session or a TTL check
+    # Calls from the code that monitors a session or a check
 
     def noticed_ns(self, subject: Subject) -> int | None:
         """Return the time at which this node learned that a subject is silent, if it is."""
@@ -200,6 +204,23 @@ class EvictionPause:
         return self._is_irreplaceable(silence) or (
             self._silences.count_together(silence) >= TOGETHER_MIN - 1
             and any(map(self._exceeds_silent_share, silence.services))
+        )
+
+    def has_no_substitute(self, subject: Subject) -> bool:
+        """Return True if a silent subject's calls would go to no instance or to a smaller share."""
+        return any(
+            self._is_all_silent(record.instance.service)
+            or record.instance.version in self._versions_of(record.instance.service).irreplaceable
+            for record in map(self._catalog().services.record, self._instances_of(subject))
+        )
+
+    def waits_for_probes(self, key: CheckKey) -> bool:
+        """Return True if a target is silent, and other probes may yet reveal a common cause."""
+        silence = self._silences.get(key)
+        return (
+            silence is not None
+            and self._is_probed(key)
+            and self._clock() < silence.noticed_ns + silence.lease_ns + _DELIVERY_NS
         )
 
     def waits_for_agent(self, key: CheckKey, interval_ns: int | None = None) -> bool:
@@ -316,7 +337,16 @@ class EvictionPause:
         )
 
     def _has_expired_login(self, silence: Silence) -> bool:
+        if self._is_probed(silence.report.subject):
+            return False
         return self.logins.explain(silence.owner, silence.since_ns, silence.lease_ns)
+
+    def _is_probed(self, subject: Subject) -> bool:
+        """Return True if a subject is a check whose target the nodes probe or mirror."""
+        if isinstance(subject, str):
+            return False
+        state = self._catalog().checks.find(subject[:2], *subject[2:])
+        return state is not None and state.check.kind in (*DIALLED_KINDS, "alias")
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
@@ -327,12 +357,12 @@ class EvictionPause:
         """Return True if a provider's eviction would move calls to a smaller share."""
         if _machine_of(silence.report.subject):
             return False
-        catalog = self._catalog()
+        catalog, is_probed = self._catalog(), self._is_probed(silence.report.subject)
         for service, instance_id in silence.instances:
             versions = self._versions_of(service).irreplaceable
             record = (catalog.service(service) or {}).get(instance_id) if versions else None
             if record and is_resolvable(record) and record.instance.version in versions:
-                return True
+                return not is_probed or self._silences.get(record.session) is not None
         return False
 
     def _versions_of(self, service: ServiceName) -> SilentVersions:
@@ -364,8 +394,8 @@ class EvictionPause:
         if isinstance(subject, str):
             session = catalog.sessions.find(subject)
             records = [] if session is None else catalog.held(session)
-        elif machine := _machine_of(subject):
-            records = list(map(catalog.services.record, catalog.nodes.each_on(machine)))
+        elif _machine_of(subject) or (subject[2] and self._is_probed(subject)):
+            records = list(map(catalog.services.record, catalog.nodes.each_on(subject[2])))
         else:
             record = (catalog.service(subject[0]) or {}).get(subject[1])
             records = [] if record is None else [record]
@@ -389,13 +419,16 @@ class EvictionPause:
         catalog, machine = self._catalog(), _machine_of(report.subject)
         instances = self._instances_of(report.subject)
         if machine:
-            share, host = catalog.owners.owned.get((NODE, machine)), ""
+            provider = Provider(report.subject, "", has_agent=False)
         elif instances:
-            first = catalog.services.record(instances[0]).instance
-            share, machine, host = catalog.owners.owned.get(instances[0]), first.node, first.host
+            # A session and the checks of its instances are one provider.
+            first = catalog.services.record(instances[0])
+            provider = Provider(first.session or instances[0], first.instance.host, has_agent=False)
+            machine = first.instance.node
         else:
             return None
-        provider = Provider(report.subject, host, has_agent=False)
+        is_of_node = not isinstance(report.subject, str) and report.subject[2]
+        share = catalog.owners.owned.get((NODE, machine) if is_of_node else instances[0])
         if (session := agent_session(catalog.checks.of_node(machine))) is not None:
             provider = Provider(_agent_key(machine), session.check.registered_from, has_agent=True)
         now_ns, lease_ns = self._clock(), report.ttl_ms * 1_000_000

@@ -16,14 +16,14 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 
 Subject = SessionId | CheckKey
-"""A session or a TTL check, each of which a provider must renew."""
+"""A session or a TTL check that a provider must renew, or a check whose probes must connect."""
 
 
 class Provider(NamedTuple):
     """The unit in which silences are counted."""
 
-    name: Subject
-    """The session of the agent on the provider's machine, or else the provider's own subject."""
+    name: Subject | InstanceKey
+    """The session of the agent on the provider's machine, or else its own session or instance."""
     host: str
     has_agent: bool
 
@@ -56,7 +56,7 @@ class Silence(msgspec.Struct):
 class Silences:
     """The current silences by subject, by service and by the second in which they began.
 
-    Invariant: ``_by_service``, ``_by_second`` and ``instances_kept`` summarize ``_by_subject``.
+    Invariant: ``_by_service``, ``_by_second`` and ``_kept`` summarize ``_by_subject``.
     """
 
     def __init__(self, enough: int) -> None:
@@ -68,7 +68,12 @@ class Silences:
         """The providers of each identity that fell silent in each second."""
         self._evicted: deque[Silence] = deque(maxlen=enough - 1)
         """The silences that most recently ended with an eviction."""
-        self.instances_kept = 0
+        self._kept = Counter[InstanceKey]()
+        """The number of kept silences of each instance, which can have a session and checks."""
+
+    @property
+    def instances_kept(self) -> int:
+        return len(self._kept)
 
     def get(self, subject: Subject) -> Silence | None:
         return self._by_subject.get(subject)
@@ -135,7 +140,10 @@ class Silences:
             del self._by_second[second]
         for service, instance_id in silence.instances:
             _add(self._by_service, service, instance_id, sign)
-        self.instances_kept += sign * silence.is_kept * len(silence.instances)
+        for key in silence.instances if silence.is_kept else ():
+            self._kept[key] += sign
+            if not self._kept[key]:
+                del self._kept[key]
 
 
 def _add(counters: dict[_K, Counter[_V]], key: _K, name: _V, amount: int) -> None:

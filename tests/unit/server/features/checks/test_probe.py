@@ -1,6 +1,8 @@
 """Tests for a single probe against healthy and misbehaving targets."""
 
 import asyncio
+import socket
+import struct
 from base64 import b64encode
 from typing import Any
 
@@ -58,6 +60,20 @@ async def test_http_status_sets_the_check_status(status: str, expected: str) -> 
 
     assert result.status == expected
     assert f": {status[:3]}" in result.output
+
+
+async def test_only_a_probe_without_a_connection_is_silent() -> None:
+    async def resets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        linger = struct.pack("ii", 1, 0)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        writer.transport.abort()
+
+    refused = await run_probe(ok(b""), target=f"http://127.0.0.1:{free_port()}/")
+    reset = await run_probe(resets)
+
+    assert (refused.is_unreachable, refused.is_silent) == (True, True)
+    assert (reset.status, reset.is_silent) == ("critical", False)
 
 
 def redirects(server: Target, **responses: str) -> Handler:

@@ -1,0 +1,235 @@
+"""Probes that cannot connect take part in the eviction pause.
+
+The tests run on virtual time with the default interval, and replace only the TCP connection.
+"""
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from tests.support.virtual_time import now_ns, on_virtual_time
+from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
+from waypost._protocol.health_checks import Check
+from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.tables.ownership import Share
+from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.features.checks import probe
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.registry.no_peers import NoPeers
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.sessions import eviction_pause
+from waypost._server.transport.dialer import Dialer
+from waypost.model import Instance, resolvable
+
+pytestmark = on_virtual_time
+
+ALL = ["1", "2", "3"]
+DETECTION_S = 20
+"""The default interval plus the default timeout."""
+
+
+class Targets:
+    """A node, and instances whose ids are their ports."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.registry = NodeRegistry(node)
+        self.faults: dict[str, str] = {}
+
+    async def exchange(self, check: Check, address: str, port: int, *rest: Any) -> ProbeResult:
+        fault = self.faults.get(str(port))
+        if fault == "reject":
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        rest[-1].has_connected = fault != "drop"
+        if fault in ("drop", "hang"):
+            await asyncio.Future()
+        return ProbeResult("critical" if fault else "passing", fault or "fine")
+
+    async def add(
+        self,
+        *names: str,
+        service: str = "web",
+        host: str = "192.0.2.1",
+        version: str = "",
+        ttl_ms: int = 0,
+        checks: int = 1,
+        of_node: bool = False,
+        **fields: Any,
+    ) -> None:
+        """Register instances whose probes are spread over the interval."""
+        for name in names:
+            instance = Instance(service, name, host, int(name), version=version, node=f"m{name}")
+            await self.registry.register(instance, ttl_ms=ttl_ms)
+            self.node.catalog.owners.put((service, name), Share(service, 1))
+            owner = ("", "", instance.node) if of_node else (service, name, "")
+            for number in range(checks):
+                check = Check(f"c{number}", kind="tcp", target=f"{host}:{name}", **fields)
+                await self.registry.write([PutCheck(*owner, check)])
+            await asyncio.sleep(2)
+
+    async def fail(self, fault: str, *names: str, seconds: float = DETECTION_S) -> None:
+        self.faults |= dict.fromkeys(names, fault)
+        await asyncio.sleep(seconds)
+
+    def usable(self) -> list[str]:
+        return sorted(each.instance.id for each in resolvable(self.node.catalog.records("web")))
+
+    def track(self, measure: Callable[[], int]) -> list[int]:
+        """Return a list that receives a measurement after every log entry."""
+        values: list[int] = []
+        self.node.observers.on_applied.append(lambda *_: values.append(measure()))
+        return values
+
+
+@pytest.fixture
+async def targets(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Targets]:
+    node = await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None)
+    targets, runner = Targets(node), CheckRunner(node, NoPeers(), probe.Probes(Dialer()))
+    monkeypatch.setattr(probe, "_exchange", targets.exchange)
+    monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)
+    runner._random.seed(0)
+    runner.start()
+    try:
+        yield targets
+    finally:
+        await runner.stop()
+        await node.stop()
+
+
+@pytest.mark.parametrize("fault", ["drop", "reject"])
+@pytest.mark.parametrize("options", [{}, {"of_node": True}, {"ttl_ms": 15_000}], ids=str)
+async def test_service_stays_usable_without_a_route(
+    targets: Targets, fault: str, options: dict[str, Any]
+) -> None:
+    await targets.add(*ALL, deregister_after_ms=1_000, **options)
+    counts = targets.track(lambda: len(targets.usable()))
+
+    await targets.fail(fault, *ALL, seconds=2 * DETECTION_S)
+
+    assert targets.usable() == ALL
+    assert min(counts) > 0
+    assert targets.node.eviction_pause.instances_kept == 3
+
+
+@pytest.mark.parametrize("fault", ["drop", "reject", "hang"])
+async def test_single_instance_with_many_checks_fails_on_time(targets: Targets, fault: str) -> None:
+    await targets.add("1", checks=3)
+
+    await targets.fail(fault, "1")
+
+    assert targets.usable() == []
+
+
+@pytest.mark.parametrize(
+    ("fault", "host"), [("hang", "192.0.2.1"), ("error", "192.0.2.1"), ("reject", "127.0.0.1")]
+)
+async def test_failures_with_a_route_start_no_pause(
+    targets: Targets, fault: str, host: str
+) -> None:
+    await targets.add(*ALL, host=host)
+
+    await targets.fail(fault, *ALL)
+
+    assert targets.usable() == []
+
+
+async def test_bad_response_takes_effect_during_a_pause(targets: Targets) -> None:
+    await targets.add(*ALL)
+    await targets.fail("reject", *ALL)
+
+    await targets.fail("error", "3", seconds=10)
+
+    assert targets.usable() == ["1", "2"]
+
+
+async def test_pause_ends_at_its_limit(targets: Targets, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(eviction_pause, "PAUSE_NS", 15 * 10**9)
+    await targets.add(*ALL, deregister_after_ms=1_000)
+    await targets.fail("reject", *ALL)
+    assert targets.usable() == ALL
+
+    await asyncio.sleep(DETECTION_S)
+
+    assert not targets.node.catalog.service("web")
+
+
+async def test_silent_instances_yield_to_a_healthy_one_but_stay_registered(
+    targets: Targets,
+) -> None:
+    await targets.add(*ALL, "4", deregister_after_ms=1_000)
+
+    await targets.fail("reject", *ALL, seconds=2 * DETECTION_S)
+    assert targets.usable() == ["4"]
+
+    await targets.fail("", *ALL, seconds=11)
+    assert targets.usable() == [*ALL, "4"]
+    assert targets.node.eviction_pause.instances_kept == 0
+
+
+@pytest.mark.parametrize(
+    ("stable", "ttl_ms", "is_kept"), [(ALL, 0, True), (["1"], 5_000, True), (["1"], 0, False)]
+)
+async def test_stable_version_is_kept_unless_only_one_check_is_silent(
+    targets: Targets, stable: list[str], ttl_ms: int, is_kept: bool
+) -> None:
+    await targets.registry.write([SetRouting("web", RoutingRule({"old": 95, "new": 5}))])
+    await targets.add("4", version="new")
+    await targets.add(*stable, version="old", ttl_ms=ttl_ms)
+
+    await targets.fail("drop", *stable, seconds=DETECTION_S + 1)
+
+    health = {each.instance.id: each.health for each in targets.node.catalog.records("web")}
+    assert {health[name] for name in stable} == {"passing" if is_kept else "critical"}
+
+
+async def test_aliases_of_suspect_instances_keep_their_status(targets: Targets) -> None:
+    await targets.add(*ALL, checks=0)
+    for name in ALL:
+        await targets.registry.register(Instance("app", name, "192.0.2.1", 1), ttl_ms=5_000)
+        alias = Check("alias", kind="alias", target=f"app/{name}")
+        await targets.registry.write([PutCheck("web", name, "", alias)])
+
+    await asyncio.sleep(10)
+    assert all(record.suspect for record in targets.node.catalog.records("app"))
+    assert targets.usable() == ALL
+
+    await targets.registry.deregister("app", "3")
+    await asyncio.sleep(1)
+    assert targets.usable() == ["1", "2"]
+
+
+async def test_other_tenant_cannot_hide_a_failure(targets: Targets) -> None:
+    await targets.add("4")
+    await targets.add(*ALL, service="hostile")
+
+    await targets.fail("reject", *ALL, "4")
+
+    assert targets.node.eviction_pause.instances_kept == 3
+    assert targets.usable() == []
+
+
+async def test_expired_login_does_not_hide_a_failure(
+    targets: Targets, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(targets.node.eviction_pause.logins, "explain", lambda *_: True)
+    await targets.add("1")
+
+    await targets.fail("reject", "1")
+
+    assert targets.usable() == []
+
+
+async def test_lock_session_ends_during_a_pause(targets: Targets) -> None:
+    await targets.add(*ALL)
+    await targets.fail("reject", *ALL)
+    await targets.registry.write([OpenLockSession("lock", "", "m3", 0, "release", 0, (), ("c0",))])
+    assert targets.node.catalog.lock_sessions.find("lock") is not None
+
+    await asyncio.sleep(2)
+
+    assert targets.node.catalog.lock_sessions.find("lock") is None
