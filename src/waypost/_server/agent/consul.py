@@ -60,15 +60,7 @@ _FORWARDED_HEADERS: Final = (
     "x-consul-namespace",
     "x-consul-partition",
 )
-_MODE_PARAMETERS: Final = (
-    b"cached",
-    b"consistent",
-    b"hash",
-    b"index",
-    b"max_stale",
-    b"stale",
-    b"wait",
-)
+_MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
 """The parameters that choose when and where a read is served, but not its subject."""
 _SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
 _LOOKUPS: Final = ("/v1/catalog/", "/v1/health/")
@@ -247,7 +239,9 @@ class ConsulProxy:
 
     def _key_of(self, request: Request) -> cache.Key:
         token = request.token or self._session.default_token()
-        return sha256_of(token), _without(request.target, _MODE_PARAMETERS)
+        path, _, query = request.target.partition(b"?")
+        query = ConsulQuery(query, {}).normalized(without=_MODE_PARAMETERS)
+        return sha256_of(token), path + b"?" + query if query else path
 
     async def _fetch(
         self, path: str, request: Request, *, is_stale: bool

@@ -87,6 +87,20 @@ async def test_hung_node_delays_no_cached_lookup(
     assert agent.agent.session.is_in_sync, "The responses came before the agent noticed the hang."
 
 
+async def test_equivalent_queries_share_a_cached_response(
+    relay: Relay, agent: RunningAgent
+) -> None:
+    path = "health/service/web?"
+    tagged = (await agent.get(f"{path}passing=1&tag=a%20b&pretty")).text
+    await cut(relay, agent)
+
+    for query in ("passing=", "passing=1", "stale&passing=true", "passing=True&passing=0"):
+        assert await hosts(agent, path + query) == [OLD]
+    assert (await agent.get(f"{path}pretty=1&tag=a+b&passing")).text == tagged
+    for query in ("", "passing=false", "passing=0&passing", "passing=yes", "passing&tag=a&pretty"):
+        await agent.get(path + query, 500)
+
+
 async def test_late_response_updates_the_cache(
     server: LocalServer, relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

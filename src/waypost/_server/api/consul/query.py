@@ -5,7 +5,9 @@ messages. A flag is set by its presence, so ``?stale`` and ``?stale=`` are equiv
 """
 
 import re
+from collections.abc import Collection
 from typing import Final, Literal
+from urllib.parse import quote_plus
 
 from waypost._protocol.durations import parse_go_duration
 from waypost._server.api.consul.errors import ConsulError
@@ -26,6 +28,8 @@ TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 FALSE: Final = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 _NARROWING: Final = frozenset(("tag", "node-meta", "peer", "pretty", "filter"))
 _SELECTING: Final = _NARROWING | {"passing", "keys", "recurse", "separator", "seperator", "name"}
+_FLAGS: Final = frozenset(("keys", "pretty", "raw", "recurse"))
+"""The parameters of reads whose value has no effect."""
 _ENTERPRISE: Final = (
     ("ns", "X-Consul-Namespace", "Namespaces are a Consul Enterprise feature"),
     ("partition", "X-Consul-Partition", "Partitions are a Consul Enterprise feature"),
@@ -88,6 +92,18 @@ class ConsulQuery:
     def selection(self) -> str:
         """The parameters that affect the body of a list, for use in a cache key."""
         return repr(sorted(pair for pair in self._values.items() if pair[0] in _SELECTING))
+
+    def normalized(self, without: Collection[str]) -> bytes:
+        """Return a query string that is the same for all spellings of a read's parameters."""
+        parts: list[str] = []
+        for name, values in sorted(self._values.items()):
+            if name in without or (name == "passing" and values[0] in FALSE):
+                continue
+            if name in _FLAGS or (name == "passing" and values[0] in ("", *TRUE)):
+                parts.append(name)
+            else:
+                parts += (f"{quote_plus(name)}={quote_plus(value)}" for value in values)
+        return "&".join(parts).encode()
 
     @property
     def datacenter(self) -> str:
