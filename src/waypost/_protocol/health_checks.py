@@ -236,6 +236,8 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
+MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
+"""The id prefixes of the critical checks that represent Consul's maintenance mode."""
 SEVERITIES: Final[dict[Health, int]] = {
     "passing": 0,
     "warning": 1,

@@ -311,7 +311,7 @@ def occupy_nacos_port(lab: Lab) -> Iterator[NodeProcess]:
     restart(node)
 
 
-@causes("ServiceDown", "warning")
+@causes("ServiceDown", "error")
 def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     lab.register(node, "orders", health="critical")

@@ -8,15 +8,16 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import filterfalse
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from waypost._balance.explanation import Choice
 from waypost._protocol.diagnostics import TrafficFigures
+from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import Invalid
-from waypost.model import ServiceName
+from waypost.model import InstanceId, Record, ServiceName
 
 MISSED_MS: Final = 3_600_000
 """How long a service without watchers is reported as missing after its last instance has expired.
@@ -77,31 +78,62 @@ class Consumer:
             self.is_requested, self.sample = False, (monotonic(), _decode_choice(body))
 
 
+class _Emptied(NamedTuple):
+    until_ms: int
+    """The cluster time until which the service is missing even if no client watches it."""
+    lost: InstanceId | None
+    """The last instance, unless it left on purpose."""
+
+
+_RETIRED: Final = _Emptied(0, None)
+
+
+def is_drained(record: Record) -> bool:
+    """Return True if a provider or an operator has taken an instance out of use."""
+    return record.health == "draining" or record.instance.weight == 0
+
+
 class Consumers:
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
-        self._emptied: dict[ServiceName, int] = {}
-        """The services that have lost their last instance.
-
-        Each value is a deadline in cluster time. Until the deadline, the service is reported
-        as missing even if no client watches it.
-        """
+        self._emptied: dict[ServiceName, _Emptied] = {}
+        """The services whose last instance was removed."""
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
         changed = applied.entry.services() if applied.rerouted else applied.changed
         if emptied := list(filterfalse(catalog.services.by_name.__contains__, changed)):
-            protocols = {
-                service: author.protocol for service, _, author, _ in applied.entry.changes
-            }
+            now_ms = applied.entry.at_ms
+            last = {service: (author, row) for service, _, author, row in applied.entry.changes}
             # If the last instance was deregistered explicitly, the service may have been retired on
             # purpose. Such a service is reported as missing only while clients still watch it.
             for service in emptied:
+                author, row = last[service]
                 self._emptied.pop(service, None)
-                self._emptied[service] = (
-                    0 if protocols[service] else applied.entry.at_ms + MISSED_MS
-                )
-            while len(self._emptied) > EMPTIED_MAX:
-                del self._emptied[next(iter(self._emptied))]
+                if author.protocol:
+                    self._emptied[service] = _RETIRED
+                else:
+                    record = unpack(row)
+                    lost = None if is_drained(record) else record.instance.id
+                    self._emptied[service] = _Emptied(now_ms + MISSED_MS, lost)
+            if len(self._emptied) > EMPTIED_MAX:
+                # Short-lived services must not displace a service that has just expired.
+                names = sorted(self._emptied, key=lambda n: self._emptied[n].until_ms > now_ms)
+                for name in names[:-EMPTIED_MAX]:
+                    del self._emptied[name]
+
+    def note_withdrawn(self, applied: Applied) -> None:
+        """Treat a service as retired if its last instance is deregistered after it has expired."""
+        for service, instance_id in applied.withdrawn:
+            if self._emptied.get(service, _RETIRED).lost == instance_id:
+                self._emptied[service] = _RETIRED
+
+    def note_usable(self, service: ServiceName) -> None:
+        """Forget that a service was empty, because it has a usable instance again."""
+        self._emptied.pop(service, None)
+
+    def is_lost(self, service: ServiceName) -> bool:
+        """Return True if a service's last instance expired or failed, and none has replaced it."""
+        return self._emptied.get(service, _RETIRED).lost is not None
 
     def missing(self, catalog: Catalog, cluster_ms: int) -> list[ServiceName]:
         """Return the services that have no instances but are expected to have some.
@@ -110,7 +142,7 @@ class Consumers:
         """
         wanted = (
             name
-            for name, until_ms in self._emptied.items()
+            for name, (until_ms, _) in self._emptied.items()
             if name in self.by_service or cluster_ms < until_ms
         )
         return [name for name in wanted if name not in catalog.services.by_name]

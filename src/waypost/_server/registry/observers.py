@@ -44,6 +44,8 @@ class Observers:
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""
+        if applied.withdrawn:
+            self.consumers.note_withdrawn(applied)
         if applied.changed:
             self.responses.forget(applied.changed)
             for listener in self.on_services_changed:

@@ -40,6 +40,7 @@ from waypost._protocol.health_checks import (
     ALIVE,
     BY_AGENT,
     DIALLED_KINDS,
+    MAINTENANCES,
     Check,
     CheckState,
     CheckStatus,
@@ -92,7 +93,6 @@ _MEMBER_ALIVE, _MEMBER_FAILED = 1, 4
 """The values of a member's ``Status`` in Serf, Consul's gossip library."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
-_MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
 NODE_MAINTENANCE = "_node_maintenance"
 _NO_REASON = (
     "Maintenance mode is enabled for this {}, but no reason was provided. "
@@ -421,7 +421,7 @@ def _hashed(call: Call, record: Record) -> dict[str, Any]:
 def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     view = call.view()
     found = view.checks(record)
-    if any(each["CheckID"].startswith(_MAINTENANCES) for each in found):
+    if any(each["CheckID"].startswith(MAINTENANCES) for each in found):
         status = "maintenance"
     else:
         status = max((each["Status"] for each in found), key=list(_CODES).index)

@@ -5,22 +5,26 @@ All durations are measured on the monotonic clock, so a jump of the wall clock h
 
 import os
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import islice, repeat
 from statistics import median
-from typing import Final
+from typing import Final, Literal
 
+from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem
+from waypost._server.catalog.state import Applied
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.agents import AgentSurvey
 from waypost._server.features.diagnostics.node_reports import missing_services
 from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.consumers import is_drained
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.problems import Shows, listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
-from waypost.model import ServiceName, is_pickable
+from waypost.model import Record, Revision, ServiceName, is_pickable, is_resolvable
 
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
 """How long elections, expired leases and slow syncs are counted.
@@ -49,6 +53,23 @@ _SCAN_PAUSE_TICKS: Final = 10
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of all calls and agents, which is short compared with any alert."""
+
+_State = Literal["lost", "suspect", "out of use"]
+"""The reason why a service has no healthy instance."""
+_MESSAGES: Final[dict[_State, str]] = {
+    "lost": (
+        "There is no usable instance of {}, because the instances have expired or are critical. "
+        "Run 'waypost history NAME' and 'waypost checks NAME' to see why."
+    ),
+    "suspect": (
+        "Only suspect instances of {} are left, which consumers still call. Run "
+        "'waypost history NAME' to see why the registry does not hear from them."
+    ),
+    "out of use": (
+        "There is no usable instance of {}, because the instances are starting or were taken out "
+        "of use. If that was not intended, run 'waypost history NAME' to see the changes."
+    ),
+}
 
 
 class RecentIncrease:
@@ -80,9 +101,12 @@ class Monitor:
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.expired)
         self._changed = set(node.catalog.services.by_name)
-        self._down: set[ServiceName] = set()
+        self._down: dict[ServiceName, _State] = {}
+        self._evicted_from: set[ServiceName] = set()
+        """The registered services in which a usable instance expired, until the scan finds one."""
         self._scan = self._scan_changed()
         node.observers.on_services_changed.append(self._changed.update)
+        node.observers.on_applied.append(self._note_evictions)
         node.on_tick.extend((self._continue_scan, self._begin_survey))
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
@@ -117,12 +141,24 @@ class Monitor:
             yield NodeProblem("SlowDisk", "warning", message)
 
     def _check_services(self) -> Iterator[NodeProblem]:
-        if not self._node.is_cut_off and (down := self._down.union(missing_services(self._node))):
-            message = (
-                f"There is no usable instance of {listed(sorted(down))}. "
-                "Run 'waypost history NAME' and 'waypost checks NAME' to see why."
-            )
-            yield NodeProblem("ServiceDown", "warning", message)
+        if self._node.is_cut_off:
+            return
+        states = self._down.copy()
+        for name in missing_services(self._node):
+            states[name] = "lost" if self._node.observers.consumers.is_lost(name) else "out of use"
+        for state, message in _MESSAGES.items():
+            if names := sorted(name for name, each in states.items() if each == state):
+                yield NodeProblem(
+                    "ServiceDown",
+                    "error" if state == "lost" else "warning",
+                    message.format(listed(names)),
+                    state,
+                )
+
+    def _note_evictions(self, _: Revision, applied: Applied) -> None:
+        for record, _owner in applied.evicted:
+            if is_resolvable(record) and record.instance.service in applied.changed:
+                self._evicted_from.add(record.instance.service)
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         def describe(found: dict[ServiceName, str]) -> str:
@@ -176,15 +212,41 @@ class Monitor:
         """Update the set of services that are down, in small steps. Yield True to end a tick."""
         while True:
             while self._changed:
-                name, is_down = self._changed.pop(), False
-                for record in self._node.catalog.records(name):
-                    is_down = not is_pickable(record)
-                    if not is_down:
-                        break
-                    yield False
-                (self._down.add if is_down else self._down.discard)(name)
+                name = self._changed.pop()
+                state = yield from self._state_of(name)
+                if state is None:
+                    self._down.pop(name, None)
+                else:
+                    self._down[name] = state
+                if state in (None, "suspect") and name not in self._changed:
+                    self._evicted_from.discard(name)
+                    if name in self._node.catalog.services.by_name:
+                        self._node.observers.consumers.note_usable(name)
                 yield False
             yield from repeat(True, _SCAN_PAUSE_TICKS)
+
+    def _state_of(self, name: ServiceName) -> Generator[bool, None, _State | None]:
+        """Return a service's state, or None if it has a healthy instance or no instance at all."""
+        state: _State | None = None
+        has_expired = name in self._evicted_from or self._node.observers.consumers.is_lost(name)
+        for record in self._node.catalog.records(name):
+            if is_pickable(record):
+                return None
+            if is_resolvable(record) or state == "suspect":
+                state = "suspect"
+            elif has_expired or self._has_failed(record):
+                state = "lost"
+            else:
+                state = state or "out of use"
+            yield False
+        return state
+
+    def _has_failed(self, record: Record) -> bool:
+        if record.health != "critical" or is_drained(record):
+            return False
+        table = self._node.catalog.checks
+        checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
+        return not any(each.check.id.startswith(MAINTENANCES) for each in checks)
 
 
 def _check_files() -> Iterator[NodeProblem]:

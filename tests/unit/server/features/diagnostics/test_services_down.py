@@ -1,0 +1,119 @@
+"""A service without a healthy instance is an error only if it has lost its instances."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
+from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.health_checks import Check
+from waypost._server.features.diagnostics import monitor
+from waypost._server.registry import consumers
+from waypost.model import Health, Instance
+
+LOST = "error", "There is no usable instance of web, because the instances have expired"
+OUT_OF_USE = "warning", "There is no usable instance of web, because the instances are starting"
+SUSPECT = "warning", "Only suspect instances of web are left"
+
+
+@pytest.fixture
+async def server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalServer]:
+    """Start a node that scans the changed services in every tick."""
+    monkeypatch.setattr(monitor, "_SCAN_PAUSE_TICKS", 1)
+    async with running_server() as server:
+        yield server
+
+
+async def expect(server: LocalServer, *expected: tuple[str, str]) -> None:
+    """Let the node scan the latest changes, and compare the severities and the messages."""
+    scanned = asyncio.Event()
+    server.node.on_tick.append(scanned.set)
+    await wait_until(scanned.is_set, "the node has scanned the services")
+    server.node.on_tick.remove(scanned.set)
+
+    problems = [each for each in server.node.problems.current() if each.kind == "ServiceDown"]
+    assert [each.severity for each in problems] == [severity for severity, _ in expected]
+    for problem, (_, text) in zip(problems, expected, strict=True):
+        assert problem.message.startswith(text)
+
+
+async def fall_silent(
+    server: LocalServer, command: type[Expire | Suspect], health: Health = "passing"
+) -> None:
+    """Register an instance with a lease, and let the node expire or suspect it."""
+    instance = Instance("web", "silent", "127.1.0.1", 1)
+    await server.registry.register(instance, ttl_ms=600_000, health=health)
+    (session,) = server.node.catalog.sessions
+    await server.registry.write([command(session.id, session.attachment)])
+
+
+async def test_expired_service_is_an_error_until_an_instance_is_usable(server: LocalServer) -> None:
+    await fall_silent(server, Expire)
+    await expect(server, LOST)
+    await server.register("web", "new", health="starting")
+    await expect(server, LOST)
+    await server.register("web", "new")
+    await expect(server)
+    await server.registry.drain("web", "new", 0)
+    await expect(server, OUT_OF_USE)
+    await server.request("/api/v1/services/web/instances/new", method="DELETE")
+    await expect(server)
+
+
+async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
+    await fall_silent(server, Expire)
+    await server.registry.write([Deregister("web", "another")])
+    await expect(server, LOST)
+    await server.registry.write([Deregister("web", "silent")])
+    await expect(server)
+
+
+async def test_expiry_of_a_drained_instance_is_a_warning(server: LocalServer) -> None:
+    await fall_silent(server, Expire, "draining")
+    await expect(server, OUT_OF_USE)
+
+
+async def test_drained_instance_does_not_hide_an_expiry(server: LocalServer) -> None:
+    await server.register("web", "drained", health="draining")
+    await fall_silent(server, Expire)
+    await expect(server, LOST)
+    await server.register("web", "new")
+    await expect(server)
+    await server.registry.drain("web", "new", 0)
+    await expect(server, OUT_OF_USE)
+
+
+async def test_suspect_instance_is_usable(server: LocalServer) -> None:
+    await server.register("web", "a", health="critical")
+    await fall_silent(server, Suspect)
+    await server.register("web", "z", health="critical")
+    await expect(server, SUSPECT)
+
+
+@pytest.mark.parametrize(
+    ("owner", "check_id", "expected"),
+    [
+        (("web", "1", ""), "http", LOST),
+        (("", "", "m1"), "disk", LOST),
+        (("web", "1", ""), "_service_maintenance:1", OUT_OF_USE),
+        (("", "", "m1"), "_node_maintenance", OUT_OF_USE),
+    ],
+)
+async def test_critical_check_is_an_error_unless_it_is_a_maintenance(
+    server: LocalServer, owner: tuple[str, str, str], check_id: str, expected: tuple[str, str]
+) -> None:
+    await server.register("web", "1", node="m1")
+    await server.registry.write([PutCheck(*owner, Check(check_id, "", kind="manual"), "critical")])
+    await expect(server, expected)
+
+
+async def test_retired_services_do_not_displace_an_expired_one(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "EMPTIED_MAX", 1)
+    await fall_silent(server, Expire)
+    await server.register("job", "1")
+    await server.request("/api/v1/services/job/instances/1", method="DELETE")
+    await expect(server, LOST)
