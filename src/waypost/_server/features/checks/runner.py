@@ -50,7 +50,6 @@ from waypost._server.features.checks.assignment import (
     at_host,
     from_outside,
     has_agent,
-    is_remote,
     machine_host,
     owner_of,
     required_node,
@@ -400,7 +399,7 @@ class CheckRunner:
         except Exception as error:
             log.exception("The probe for check %s failed unexpectedly.", entry.key)
             result = ProbeResult("critical", f"The probe failed: {error}")
-        if result.is_silent and not is_remote(requested):  # Loopback has no route to lose.
+        if result.is_silent and not self._silent.may_be_cut_off(entry, requested, result):
             result = msgspec.structs.replace(result, is_silent=False)
         self.probed += 1
         entry.is_slow = result.is_slow

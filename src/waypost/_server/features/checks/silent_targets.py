@@ -14,8 +14,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import CheckState
+from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.catalog.checks import confirmed_by, has_lock_session
+from waypost._server.features.checks.assignment import is_remote
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.roster import RosterEntry
@@ -41,6 +42,15 @@ class SilentTargets:
         self._proposals = proposals
         self._loop = asyncio.get_running_loop()
         self._failures: dict[RosterEntry, _Failure] = {}
+
+    def may_be_cut_off(self, entry: RosterEntry, check: Check, result: ProbeResult) -> bool:
+        """Return True if a lost route is a likely reason why a probe got no connection.
+
+        Loopback has no route to lose. A refusal is more often a crash than a firewall, so it is
+        doubted only for an instance with a session, which would end if the provider had crashed.
+        """
+        record = (self._node.catalog.service(entry.key[0]) or {}).get(entry.key[1])
+        return is_remote(check) and (not result.is_refused or bool(record and record.session))
 
     def probed(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> None:
         """Record the result of a probe, whether or not it changes the check's status."""

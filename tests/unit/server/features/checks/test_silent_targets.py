@@ -101,8 +101,16 @@ async def targets(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Targets]:
         await node.stop()
 
 
-@pytest.mark.parametrize("fault", ["drop", "reject"])
-@pytest.mark.parametrize("options", [{}, {"of_node": True}, {"ttl_ms": 15_000}], ids=str)
+@pytest.mark.parametrize(
+    ("fault", "options"),
+    [
+        ("drop", {}),
+        ("drop", {"of_node": True}),
+        ("drop", {"ttl_ms": 15_000}),
+        ("reject", {"ttl_ms": 15_000}),
+    ],
+    ids=str,
+)
 async def test_service_stays_usable_without_a_route(
     targets: Targets, fault: str, options: dict[str, Any]
 ) -> None:
@@ -126,7 +134,8 @@ async def test_single_instance_with_many_checks_fails_on_time(targets: Targets, 
 
 
 @pytest.mark.parametrize(
-    ("fault", "host"), [("hang", "192.0.2.1"), ("error", "192.0.2.1"), ("reject", "127.0.0.1")]
+    ("fault", "host"),
+    [("hang", "192.0.2.1"), ("error", "192.0.2.1"), ("reject", "192.0.2.1"), ("drop", "127.0.0.1")],
 )
 async def test_failures_with_a_route_start_no_pause(
     targets: Targets, fault: str, host: str
@@ -140,7 +149,7 @@ async def test_failures_with_a_route_start_no_pause(
 
 async def test_bad_response_takes_effect_during_a_pause(targets: Targets) -> None:
     await targets.add(*ALL)
-    await targets.fail("reject", *ALL)
+    await targets.fail("drop", *ALL)
 
     await targets.fail("error", "3", seconds=10)
 
@@ -150,10 +159,10 @@ async def test_bad_response_takes_effect_during_a_pause(targets: Targets) -> Non
 async def test_pause_ends_at_its_limit(targets: Targets, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eviction_pause, "PAUSE_NS", 15 * 10**9)
     await targets.add(*ALL, deregister_after_ms=1_000)
-    await targets.fail("reject", *ALL)
+    await targets.fail("drop", *ALL)
     assert targets.usable() == ALL
 
-    await asyncio.sleep(DETECTION_S)
+    await asyncio.sleep(2 * DETECTION_S)
 
     assert not targets.node.catalog.service("web")
 
@@ -163,7 +172,7 @@ async def test_silent_instances_yield_to_a_healthy_one_but_stay_registered(
 ) -> None:
     await targets.add(*ALL, "4", deregister_after_ms=1_000)
 
-    await targets.fail("reject", *ALL, seconds=2 * DETECTION_S)
+    await targets.fail("drop", *ALL, seconds=2 * DETECTION_S)
     assert targets.usable() == ["4"]
 
     await targets.fail("", *ALL, seconds=11)
@@ -207,7 +216,7 @@ async def test_other_tenant_cannot_hide_a_failure(targets: Targets) -> None:
     await targets.add("4")
     await targets.add(*ALL, service="hostile")
 
-    await targets.fail("reject", *ALL, "4")
+    await targets.fail("drop", *ALL, "4")
 
     assert targets.node.eviction_pause.instances_kept == 3
     assert targets.usable() == []
@@ -219,14 +228,14 @@ async def test_expired_login_does_not_hide_a_failure(
     monkeypatch.setattr(targets.node.eviction_pause.logins, "explain", lambda *_: True)
     await targets.add("1")
 
-    await targets.fail("reject", "1")
+    await targets.fail("drop", "1")
 
     assert targets.usable() == []
 
 
 async def test_lock_session_ends_during_a_pause(targets: Targets) -> None:
     await targets.add(*ALL)
-    await targets.fail("reject", *ALL)
+    await targets.fail("drop", *ALL)
     await targets.registry.write([OpenLockSession("lock", "", "m3", 0, "release", 0, (), ("c0",))])
     assert targets.node.catalog.lock_sessions.find("lock") is not None
 
