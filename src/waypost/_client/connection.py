@@ -503,7 +503,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
         is_connected = connection.is_open or tls_began.is_set()
-        what = "connected, but no handshake response" if is_connected else "no response"
+        what = "no handshake response" if is_connected else "no response"
         connection.abort(why := f"{what} within {timeout_s:g} s")
         raise (SlowHandshake if tls_began.is_set() else Unavailable)(why) from None
     except OSError as error:

@@ -266,5 +266,5 @@ async def test_handshake_timeout_differs_from_an_unreachable_node() -> None:
         registry = parse_connection_string(
             f"{TOKEN}@127.0.0.1:{busy.getsockname()[1]}#{FINGERPRINT}"
         )
-        with pytest.raises(SlowHandshake, match="connected, but no handshake response"):
+        with pytest.raises(SlowHandshake, match=r"^no handshake response within"):
             await open_connection(registry.addresses[0], 0.1, ClientOrigin(registry))
