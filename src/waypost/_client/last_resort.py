@@ -9,6 +9,10 @@ of a suspect one in ``_protocol.preference``, while both of these conditions hol
   the registry is unreachable, its last response applies.
 - It accepts TCP connections, and its last calls have not all gone without a response.
 
+No timer ends the use of an instance that responds, because each request names the instances in use,
+and the node retains them. A restored or blank registry cannot list the instances that it has lost.
+The request therefore includes them, and the node repeats those against which it has no evidence.
+
 Under a split, the second condition also applies to suspect instances, so that a dead version gives
 up its share. They stay in use if there is no alternative.
 
@@ -23,6 +27,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from random import random
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -125,8 +130,14 @@ class LastResort:
         self._listed: dict[InstanceId, Record] = {}
         self._listed_at = ("", 0)
         """The cluster id and the revision of ``_listed``."""
+        self._lost: dict[InstanceId, Record] = {}
+        """The listed instances that the registry has lost with its data."""
+        self._lost_since = 0
+        """The revision up to which a node has checked all of ``_lost``."""
         self._responds: dict[InstanceId, bool] = {}
         """The results of the connection tests. An instance that was in use starts with True."""
+        self._used_s: dict[InstanceId, float] = {}
+        """The time at which each listed instance was last usable."""
         self._skipped_until: dict[InstanceId, float] = {}
         self.usable: dict[InstanceId, Record] = {}
         """The expired instances that respond."""
@@ -145,7 +156,7 @@ class LastResort:
         for change in changes:
             record, instance_id = change.record, change.record.instance.id
             was_expired = instance_id in self._removed or instance_id in self._listed
-            for records in (self._removed, self._listed, self.usable):
+            for records in (self._removed, self._listed, self._lost, self.usable):
                 records.pop(instance_id, None)
             why = without_mark(record.why)
             may_have_expired = change.kind == "down" and why.startswith(_MAY_HAVE_EXPIRED)
@@ -165,10 +176,18 @@ class LastResort:
                 self._skipped_until.pop(instance_id, None)
                 self._unresponsive.discard(instance_id)
 
+    def note_lost(self, instance_ids: Iterable[InstanceId]) -> None:
+        """Record that instances are missing only because the registry has lost its data."""
+        known = self._listed | self._removed
+        lost = self._lost | {key: known[key] for key in instance_ids if key in known}
+        self._lost, self._lost_since = dict(islice(lost.items(), wire.EXPIRED_MAX)), 0
+        self._listed |= self._lost
+
     def recall(self, expired: Iterable[Record]) -> None:
         """Start with the expired instances that were in use when the view was cached."""
         self._listed = {record.instance.id: record for record in expired}
         self.usable, self._responds = dict(self._listed), dict.fromkeys(self._listed, True)
+        self._listed_at = self._view.cluster, 0
 
     def records_for(
         self, subscriber: object, query: Query, records: Sequence[Record], rule: RoutingRule | None
@@ -213,7 +232,7 @@ class LastResort:
         self._task = None
         self.is_checking = self.is_loading = self._is_logged = self._must_request = False
         self._removed, self._listed, self.usable, self._skipped_until = {}, {}, {}, {}
-        self._responds, self._unresponsive = {}, set()
+        self._responds, self._unresponsive, self._lost, self._used_s = {}, set(), {}, {}
 
     def skip(self, instance_id: InstanceId) -> None:
         """Stop using an instance for a while, because its calls get no response."""
@@ -241,7 +260,8 @@ class LastResort:
             while self._has_work():
                 self._has_news.clear()
                 if loop.time() >= self._until_s:
-                    self._listed, self._must_request = {}, False
+                    self._must_request = False
+                self._forget_unused(loop.time())
                 if self._must_request or self._listed:
                     await self._request()
                 self._publish()
@@ -268,37 +288,63 @@ class LastResort:
         if self._has_work():  # The need arose while the tasks were ending.
             self._on_change()
 
+    def _forget_unused(self, now_s: float) -> None:
+        """Stop testing the instances that have long been down, as their ports may be reused."""
+        self._used_s = {
+            key: now_s if key in self.usable else self._used_s.get(key, now_s)
+            for key in self._listed | self._lost
+        }
+        for key, used_s in self._used_s.items():
+            if now_s >= used_s + wire.EXPIRED_MS / 1000:
+                self._listed.pop(key, None)
+                self._lost.pop(key, None)
+
     async def _request(self) -> None:
         """Replace the list of expired instances, unless the node is unreachable or lags behind."""
         removed, connection, revision = list(self._removed), self._connection(), self._view.revision
         self._must_request = False
         if connection is not None:
+            cluster = connection.welcome.cluster
+            if self._listed_at[0] not in ("", cluster):
+                self.forget_revision()
+            lost = self._lost
+            request = wire.Expired(
+                self._service,
+                list(islice(self.usable, wire.EXPIRED_MAX)),
+                list(map(_stripped, lost.values())),
+                self._lost_since,
+            )
             try:
                 async with asyncio.timeout(TIMEOUT_S):
-                    body = await connection.request(wire.EXPIRED, wire.encode(self._service))
+                    body = await connection.request(wire.EXPIRED, wire.encode(request))
             except TimeoutError:
                 self._must_request = True
             except WaypostError as error:
                 self._must_request |= error.retryable
                 if not error.retryable:  # The node is too old, or the client has lost its grant.
-                    self._listed = {}
+                    self._listed, self._lost = {}, {}
             else:
-                self._take(connection.welcome.cluster, wire.decode_resolved(body), revision)
+                if lost is not self._lost:  # The response lacks the instances that were just lost.
+                    self._must_request = True
+                    return
+                self._take(cluster, wire.decode_resolved(body), revision)
         for instance_id in removed:
             self._removed.pop(instance_id, None)
 
     def forget_revision(self) -> None:
         """Accept the next list at any revision, because the registry has lost writes."""
         self._listed_at = ("", 0)
+        self.note_lost(self._listed)
 
     def _take(self, cluster: str, response: wire.Resolved, view_revision: int) -> None:
-        listed_in, listed_at = self._listed_at
-        if response.revision >= max(view_revision, listed_at if cluster == listed_in else 0):
-            self._listed_at = cluster, response.revision
+        if response.revision >= max(view_revision, self._listed_at[1]):
+            self._listed_at, self._lost_since = (cluster, response.revision), response.revision
+            listed = {record.instance.id: record for record in response.records}
+            self._lost = {k: v for k, v in self._lost.items() if listed.get(k) == _stripped(v)}
             self._listed = {
                 record.instance.id: record
                 for need in self._needs.values()
-                for record in need.wanted(map(_marked, response.records))
+                for record in need.wanted(map(_marked, (listed | self._lost).values()))
             }
 
     def _sample_of_suspects(self) -> Iterable[Record]:
@@ -360,6 +406,11 @@ def _by_version(records: Iterable[Record]) -> Iterable[list[Record]]:
 def _marked(record: Record) -> Record:
     why = with_mark(WHY_LAST_RESORT) if is_unconfirmed(record) else WHY_LAST_RESORT
     return replace(record, suspect=True, why=why)
+
+
+def _stripped(record: Record) -> Record:
+    """Return a record without its large fields, so that many records fit in a request."""
+    return replace(record, instance=replace(record.instance, tags=(), meta={}))
 
 
 async def _may_be_up(instance: Instance, names: HostNames) -> bool:

@@ -414,7 +414,9 @@ class LiveView:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, held_s + HOLD_S)
             return
         self._hold = None
-        self._notify(self.view.lapse())
+        changes = self.view.lapse()
+        self._notify(changes)
+        self.last_resort.note_lost(change.record.instance.id for change in changes)
 
     # Subscribers
 

@@ -12,10 +12,12 @@ import pytest
 import waypost
 from tests.support.name_server import NameServer
 from tests.support.nodes import running_server
+from tests.support.tcp import relay_to
 from tests.support.waiting import poll_until, wait_until
 from waypost import testing
-from waypost._client import last_resort
+from waypost._client import last_resort, live_views
 from waypost._client.registry import core_of
+from waypost._protocol import wire
 from waypost._protocol.commands import PutCheck, Register, ReportCheck
 from waypost._protocol.health_checks import ALIVE, Check
 from waypost._server.registry.sessions import expired_instances
@@ -100,12 +102,58 @@ async def test_no_pick_fails_when_the_last_instance_expires(harness: ExpiryHarne
     live_view.refreshes.append(lambda: sizes.add(len(harness.orders.instances)))
     await harness.expire()
     assert sizes == {1}
-
-    await harness.registry.clock.advance(EXPIRED_S - 20)
     assert (harness.orders.records, harness.orders.pick().id) == ((), "o-1")
 
-    await harness.registry.clock.advance(20)
-    await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
+
+async def polled(client: waypost.Registry) -> None:
+    """Wait until a consumer has processed the response to a request that it sends from now on."""
+    resort = core_of(client).views.follow("orders").last_resort
+    for _ in range(2):
+        before = resort._listed_at
+        await wait_until(lambda: resort._listed_at is not before, "a response")  # noqa: B023
+
+
+async def test_only_unused_instances_are_forgotten(harness: ExpiryHarness) -> None:
+    await harness.expire()
+    await polled(harness.consumer)
+    harness.monkeypatch.setattr(wire, "EXPIRED_MS", 1)  # The consumer's own limit.
+    core_of(harness.consumer).views.follow("orders").last_resort._until_s = 0
+
+    for _ in range(2):
+        await harness.registry.clock.advance(EXPIRED_S - 20)
+        await polled(harness.consumer)
+
+    assert harness.orders.pick().id == "o-1"
+    assert not await core_of(harness.operator).expired("admin")
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.parametrize("how", ["deregister", "reuse"])
+async def test_instance_that_the_registry_has_lost_is_used_until_it_is_withdrawn(
+    harness: ExpiryHarness, has_expired: bool, how: str
+) -> None:
+    harness.monkeypatch.setattr(live_views, "HOLD_S", 0)
+    async with (
+        relay_to(harness.registry.address) as relay,
+        running_server() as blank,
+        waypost.connect(relay.address, cache_dir=None) as consumer,
+        waypost.connect(blank.native_address, cache_dir=None) as harness.operator,
+    ):
+        await (orders := consumer.service("orders")).ready()
+        if has_expired:
+            await harness.expire()
+            await polled(consumer)
+
+        relay.switch(blank.native_address)
+
+        view = core_of(consumer).views.follow("orders").view
+        await wait_until(lambda: view.cluster == blank.node.cluster, "the reconnect")
+        await polled(consumer)
+        assert (orders.records, orders.pick().id) == ((), "o-1")
+        assert not await core_of(harness.operator).expired("orders")
+
+        await withdraw(harness, how)
+        await wait_until(lambda: not orders.instances, "the instance is dropped")
 
 
 async def test_expired_instance_is_used_only_while_none_is_registered(
@@ -129,6 +177,17 @@ async def test_expired_instance_is_dropped_when_it_stops_listening(harness: Expi
     harness.listener.close()
 
     await wait_until(lambda: not harness.orders.instances, "the instance is dropped")
+
+
+async def test_dead_instance_is_forgotten_without_the_registry(harness: ExpiryHarness) -> None:
+    await harness.expire()
+    await harness.registry.stop()
+    harness.monkeypatch.setattr(wire, "EXPIRED_MS", 1)
+
+    harness.listener.close()
+
+    resort = core_of(harness.consumer).views.follow("orders").last_resort
+    await wait_until(lambda: not resort._listed, "the port is no longer tested")
 
 
 async def test_slow_name_lookup_does_not_drop_an_expired_instance(

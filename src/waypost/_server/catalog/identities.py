@@ -160,6 +160,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
     catalog.origins.drop_outcomes(name)
+    catalog.applied.has_revocation = True
     _changed(catalog)
     before = catalog.services.instance_count
     resources = catalog.owners.release_all(name)
@@ -232,6 +233,7 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
             if not identity.credentials:
                 _end_sessions(catalog, identity.name)
     _drop_idle_workloads(catalog)
+    catalog.applied.has_revocation = True
     _changed(catalog)
     return 0
 

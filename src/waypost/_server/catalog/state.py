@@ -88,6 +88,8 @@ class Applied(msgspec.Struct):
     """The writes that were made on behalf of an identity or that a node made to a routing rule."""
     has_new_access: bool = False
     """Whether the identities, the security mode or the trusted nodes changed."""
+    has_revocation: bool = False
+    """Whether an identity was revoked or a trust rule was removed."""
 
     def touch(self) -> Touched:
         """Return ``touched``, creating it on first use."""

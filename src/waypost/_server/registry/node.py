@@ -369,8 +369,7 @@ class Node:
         self.restore.tick()
         self.liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
-        if self.expired_instances:
-            self.expired_instances.forget_old(self.writes.cluster_ms(now))
+        self.expired_instances.forget_old(self.writes.cluster_ms(now))
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.clients.is_rebalance_due(now) and self.is_ready()[0]:

@@ -9,15 +9,17 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Expire,
+    MarkRestored,
     PutIdentity,
     Register,
     RevokeIdentity,
 )
 from waypost._protocol.identities import Grants
+from waypost._protocol.wire import EXPIRED_MAX, Expired
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.sessions import expired_instances
-from waypost._server.registry.sessions.expired_instances import PER_SERVICE_MAX, ExpiredInstances
+from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 
 
 class ExpiryHarness:
@@ -55,6 +57,31 @@ async def test_revocation_withdraws_the_identitys_expired_instances() -> None:
     assert await harness.listed() == ["bob"]
 
 
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        [RevokeIdentity("ann")],
+        [Deregister("orders", "o-1")],
+        [Register(instance("o-1", port=1)), Deregister("orders", "o-1")],
+        [Register(instance("o-2")), Deregister("orders", "o-2")],
+    ],
+)
+async def test_lost_instance_is_repeated_until_there_is_evidence(evidence: list[Command]) -> None:
+    harness = ExpiryHarness()
+    harness.apply(PutIdentity("ann", Grants(), b"ann".ljust(32)), Register(instance("o-1")))
+    lost = list(harness.feed.catalog.records("orders"))
+    harness.apply(Deregister("orders", "o-1"))  # The backup's history is no evidence.
+    harness.apply(MarkRestored("restored"))
+    revision, records = await harness.expired.for_consumer(Expired("orders", lost=lost))
+    assert records == lost
+
+    for command in evidence:
+        harness.apply(command)
+
+    for since in (0, revision):
+        assert not (await harness.expired.for_consumer(Expired("orders", [], lost, since)))[1]
+
+
 async def test_only_a_later_user_of_the_address_withdraws_an_instance() -> None:
     harness = ExpiryHarness()
     harness.expire("old", later_ms=0)
@@ -86,10 +113,10 @@ async def test_instance_is_not_listed_after_a_gap_in_the_history() -> None:
 async def test_number_of_expired_instances_per_service_is_bounded() -> None:
     harness = ExpiryHarness()
 
-    for port in range(1, PER_SERVICE_MAX + 10):
+    for port in range(1, EXPIRED_MAX + 10):
         harness.expire(f"o-{port}", port=port)
 
-    assert len(await harness.listed()) == len(harness.expired) == PER_SERVICE_MAX
+    assert len(await harness.listed()) == len(harness.expired) == EXPIRED_MAX
 
 
 async def test_address_reused_before_a_history_gap_is_not_listed() -> None:

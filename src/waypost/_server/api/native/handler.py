@@ -306,7 +306,7 @@ class RequestHandler:
                     frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
                 )
             case wire.EXPIRED:
-                self._expired(frame_id, validate_service(wire.decode_text(body)))
+                self._expired(frame_id, wire.decode_expired(body))
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -599,9 +599,12 @@ class RequestHandler:
             lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
         )
 
-    def _expired(self, frame_id: int, service: str) -> None:
+    def _expired(self, frame_id: int, body: str | wire.Expired) -> None:
+        request = wire.Expired(body) if isinstance(body, str) else body
+        service = validate_service(request.service)
+
         async def respond() -> wire.Resolved:
-            revision, records = await self._node.expired_instances.of(service)
+            revision, records = await self._node.expired_instances.for_consumer(request)
             return wire.Resolved(revision, self._node.age_ms, "follower", bool(records), records)
 
         self._require(wire.EXPIRED, "resolve", service)

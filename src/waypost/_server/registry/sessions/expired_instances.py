@@ -3,7 +3,8 @@
 The table also has the instances of an agent whose session has expired. They are still registered,
 and are listed until the agent returns.
 
-An instance is forgotten after ``wire.EXPIRED_MS``, and as soon as calling it could be wrong:
+An instance is forgotten when no consumer has used it for ``wire.EXPIRED_MS``, and as soon as
+calling it could be wrong:
 
 - It was drained or deregistered after its lease expired, or the identity that owned it was revoked.
 - Its id was registered again.
@@ -12,6 +13,9 @@ An instance is forgotten after ``wire.EXPIRED_MS``, and as soon as calling it co
 The last two conditions are checked against the history when a consumer sends a request, so
 registrations cost nothing extra. The table is not part of snapshots. A node that does not know an
 instance simply does not list it.
+
+Only consumers know the instances that a restored or blank registry has lost. The node checks them
+for the same conditions, but does not store them, so a consumer cannot add instances for others.
 """
 
 import asyncio
@@ -23,7 +27,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.trust_rules import rule_name_of
-from waypost._protocol.wire import EXPIRED_MS
+from waypost._protocol.wire import EXPIRED_MAX, EXPIRED_MS, Expired
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
@@ -38,8 +42,8 @@ from waypost.model import (
     is_resolvable,
 )
 
-PER_SERVICE_MAX: Final = 256
-"""The maximum number of expired instances per service. Consumers test a connection to each one."""
+WITHDRAWN_MAX: Final = 4_096
+"""How many withdrawals are remembered. Consumers learn of one within a second, so few suffice."""
 BYTES_MAX: Final = 16 << 20
 """The size limit of the table, which is enough for about 20,000 typical instances.
 
@@ -57,6 +61,8 @@ class _Expired(msgspec.Struct):
     owner: str
     revision: Revision
     expired_ms: int
+    used_ms: int
+    """The cluster time of the expiry, or of the last request from a consumer that uses it."""
     checked_ms: int
     """The cluster time from which the history has not been searched for this instance yet."""
 
@@ -75,6 +81,11 @@ class ExpiredInstances:
         self._checked: Revision = 0
         """The revision up to which the history has been searched."""
         self._checking = asyncio.Lock()
+        self._withdrawn: OrderedDict[InstanceKey, int] = OrderedDict()
+        """The cluster times at which instances were withdrawn while they were not registered."""
+        self._revoked: Revision = 0
+        """The revision of the latest revocation."""
+        self._now_ms = 0
 
     def __len__(self) -> int:
         return len(self._oldest_first)
@@ -87,6 +98,12 @@ class ExpiredInstances:
                 self._add(record, owner)
         for key in applied.withdrawn:
             self._forget(key)
+            self._withdrawn[key] = self._catalog().now_ms
+            self._withdrawn.move_to_end(key)
+            if len(self._withdrawn) > WITHDRAWN_MAX:
+                self._withdrawn.popitem(last=False)
+        if applied.has_revocation:
+            self._revoked = self._catalog().revision
         if applied.has_new_access:
             table = self._catalog().identities
             for key, expired in list(self._oldest_first.items()):
@@ -96,9 +113,12 @@ class ExpiredInstances:
 
     def forget_old(self, now_ms: int) -> None:
         """Forget the instances whose time is up at a given cluster time."""
+        self._now_ms = now_ms
+        while self._withdrawn and now_ms >= next(iter(self._withdrawn.values())) + EXPIRED_MS:
+            self._withdrawn.popitem(last=False)
         while self._oldest_first:
             key, oldest = next(iter(self._oldest_first.items()))
-            if now_ms < oldest.expired_ms + EXPIRED_MS:
+            if now_ms < oldest.used_ms + EXPIRED_MS:
                 return
             self._forget(key)
 
@@ -118,6 +138,39 @@ class ExpiredInstances:
                 self._checked = revision
         listed = self._by_service.get(service, {}).values()
         return revision, [unpack(each.row) for each in listed if each.revision <= revision]
+
+    async def for_consumer(self, request: Expired) -> tuple[Revision, list[Record]]:
+        """Retain the instances that a consumer uses, and return those that it may call."""
+        for instance_id in request.in_use[:EXPIRED_MAX]:
+            if (
+                expired := self._oldest_first.get(key := (request.service, instance_id))
+            ) is not None:
+                expired.used_ms = max(expired.used_ms, self._now_ms)
+                self._oldest_first.move_to_end(key)
+        revision, records = await self.of(request.service)
+        lost = [each for each in request.lost[:EXPIRED_MAX] if key_of(each)[0] == request.service]
+        # The owner of a lost instance is unknown, so any revocation may concern it.
+        if lost and self._revoked <= request.since:
+            records += await self._without_withdrawn(lost, request.since)
+        return revision, records
+
+    async def _without_withdrawn(self, lost: list[Record], since: Revision) -> list[Record]:
+        """Return the lost instances that were not withdrawn, and whose id and address are free."""
+        catalog = self._catalog()
+        history = catalog.history
+        changes: Iterable[Change] = ()
+        if not since or since < history.floor:
+            changes = _latest_changes(catalog)
+        # The earlier entries come from the backup, so they are older than the consumer's records.
+        entries = (each for each in history.entries(since) if each.at_ms >= catalog.restored_ms)
+        changes = chain(changes, (change for entry in entries for change in entry.unpacked()))
+        keys, addresses = set(map(key_of, lost)), set(map(_address_of, lost))
+        async for change in cooperatively(changes):
+            keys.discard(key_of(change.record))
+            if change.kind != "down" and not change.record.suspect:
+                addresses.discard(_address_of(change.record))
+        keys = {key for key in keys if key not in self._withdrawn}
+        return [each for each in lost if key_of(each) in keys and _address_of(each) in addresses]
 
     def on_node(self, node: str) -> Iterator[Record]:
         """Yield the expired instances on a node, which is their host if they name none."""
@@ -153,7 +206,7 @@ class ExpiredInstances:
                 gone.discard(changed)  # Earlier users of the address do not matter.
             if change.kind == "down" or record.suspect:
                 continue
-            for key in at_address.get((record.instance.host, record.instance.port), ()):
+            for key in at_address.get(_address_of(record), ()):
                 expired = table[key]
                 # One process may provide several services at the same address.
                 is_sibling = (
@@ -173,12 +226,13 @@ class ExpiredInstances:
         catalog, instance = self._catalog(), record.instance
         expired = _Expired(
             row=pack(record),
-            address=(instance.host, instance.port),
+            address=_address_of(record),
             node=instance.node or instance.host,
             session=record.session,
             owner=owner,
             revision=catalog.revision,
             expired_ms=catalog.now_ms,
+            used_ms=catalog.now_ms,
             checked_ms=record.since_ms,
         )
         of_service = self._by_service.setdefault(instance.service, {})
@@ -186,7 +240,7 @@ class ExpiredInstances:
         self._by_owner.setdefault(owner, {})[key_of(record)] = None
         self._bytes_of[owner] += _OVERHEAD_BYTES + len(expired.row)
         self._bytes += _OVERHEAD_BYTES + len(expired.row)
-        if len(of_service) > PER_SERVICE_MAX:
+        if len(of_service) > EXPIRED_MAX:
             self._forget((instance.service, next(iter(of_service))))
         while self._bytes > BYTES_MAX:
             ((largest, _),) = self._bytes_of.most_common(1)
@@ -203,6 +257,10 @@ class ExpiredInstances:
             del self._by_service[key[0]][key[1]]
             if not self._by_service[key[0]]:
                 del self._by_service[key[0]]
+
+
+def _address_of(record: Record) -> tuple[str, int]:
+    return record.instance.host, record.instance.port
 
 
 def _latest_changes(catalog: Catalog) -> Iterator[Change]:
