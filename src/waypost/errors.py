@@ -249,6 +249,9 @@ class TokenExpired(Unauthenticated):
     Log in again with a current JWT, or ask an admin to run ``waypost rotate``. The Python client
     keeps its cached data, and logs in again as soon as its file has a valid token or JWT. Every
     HTTP API and xDS send the code in the header ``X-Waypost-Error``.
+
+    Attributes:
+        cluster: Always "", because an expiry is no revocation.
     """
 
     code = "token-expired"
