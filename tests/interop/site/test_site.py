@@ -51,7 +51,7 @@ def test_python_reference_shows_every_public_member() -> None:
     anchors = set(re.findall(r'id="waypost\.([\w.]+)"', html))
     listed = (ROOT / "tests/public_api.txt").read_text().replace(".integrations", "")
     listed = listed.replace("aiohttp.HookOptions", "asgi.HookOptions")  # All hooks share the class.
-    inherited_by_errors = {"code", "message", "retryable"}
+    inherited_by_errors = {"cluster", "code", "message", "retryable"}
 
     missing = [
         f"{owner}.{member}"
