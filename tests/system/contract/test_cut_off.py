@@ -191,11 +191,16 @@ async def test_index_from_an_earlier_registry_gets_current_index(
 
 @on(REPLICATED)
 def test_status_commands_exit_with_5_without_quorum(
-    faulty: Cluster, capsys: pytest.CaptureFixture[str]
+    faulty: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = faulty.names[0]
     node = faulty.up[name].node
     command_lines = [["status"], ["cluster", "status"]]
+    # Earlier tests let their services expire on this cluster, which stays an error for an hour.
+    current = node.problems.current
+    monkeypatch.setattr(
+        node.problems, "current", lambda: [each for each in current() if each.kind != "ServiceDown"]
+    )
 
     def run(request: list[str]) -> tuple[int, str]:
         arguments = [*request, "--server", faulty.addresses[name]]

@@ -107,7 +107,7 @@ def test_failure_turns_every_signal_red_until_it_is_repaired(
     assert next(steps, None) is None
     poll_until(lambda: all(lab.problems(each) <= incidental for each in lab.nodes))
     poll_until(alerts_are(lab, incidental))
-    assert lab.request(node, "GET", "/readyz").status_code == 200
+    poll_until(lambda: lab.request(node, "GET", "/readyz").status_code == 200)
     page.goto(f"http://{node.http}/")
     expect(page.locator("main")).to_contain_text("accepted")
     expect(shown).to_have_count(0)

@@ -18,6 +18,7 @@ OVERVIEWS = {
     "Compatibility policy",
     "Grants",
     "Limits",
+    "Know what the signals miss",
     "Problems of a service",
 }
 """The sections that only describe something or refer to other sections."""
