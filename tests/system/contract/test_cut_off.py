@@ -199,7 +199,9 @@ def test_status_commands_exit_with_5_without_quorum(
     # Earlier tests let their services expire on this cluster, which stays an error for an hour.
     current = node.problems.current
     monkeypatch.setattr(
-        node.problems, "current", lambda: [each for each in current() if each.kind != "ServiceDown"]
+        node.problems,
+        "current",
+        lambda **options: [each for each in current(**options) if each.kind != "ServiceDown"],
     )
 
     def run(request: list[str]) -> tuple[int, str]:

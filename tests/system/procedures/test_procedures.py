@@ -17,8 +17,8 @@ OVERVIEWS = {
     "Common symptoms",
     "Compatibility policy",
     "Grants",
-    "Limits",
     "Know what the signals miss",
+    "Limits",
     "Problems of a service",
 }
 """The sections that only describe something or refer to other sections."""
