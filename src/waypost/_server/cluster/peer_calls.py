@@ -76,6 +76,7 @@ class PeerCalls:
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_request_id = 0
+        self._is_closed = False
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Register the handler for a method."""
@@ -139,6 +140,8 @@ class PeerCalls:
                 )
 
     def close(self) -> None:
+        """Cancel the incoming calls, and refuse those that arrive until the links have closed."""
+        self._is_closed = True
         for task in self._tasks:
             task.cancel()
 
@@ -152,6 +155,10 @@ class PeerCalls:
             future.set_exception(error)
 
     def _begin(self, src: int, call: PeerCall) -> None:
+        if self._is_closed:
+            stopping = Unavailable("This node is shutting down. Try another node.")
+            self._send(src, CALL_FAULT, _fault(call.request_id, stopping))
+            return
         if len(self._tasks) >= CALLS_MAX:
             overloaded = Overloaded(
                 f"This node is already handling {CALLS_MAX} peer calls. Try again in a moment."
