@@ -1,12 +1,13 @@
 """Tests for the web console in a real browser."""
 
 import re
+import socket
 from contextlib import ExitStack
 from pathlib import Path
 
 import httpx2
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 import waypost
 from tests.support.browser import VIEWS, chromium, demo, faults_of
@@ -190,10 +191,29 @@ def test_lists_are_dense_and_paged_and_only_faults_are_red(
         page.goto(f"{url}#/dependencies?service=s-59")
         expect(page.locator("main")).to_contain_text("the 12 least healthy or busiest of 14")
         expect(page.locator(".graph .silent .edge")).to_have_count(12)
-        page.goto(f"{url}#/history")
-        for name, count in (("Older", 1), ("Newer", 0)):
-            page.get_by_role("button", name=name).click()
-            expect(page.get_by_role("link", name="s-01", exact=True)).to_have_count(count)
+
+
+def test_history_pages_back_after_a_late_response(waypost_registry: TemporaryRegistry) -> None:
+    url = f"http://{waypost_registry.http_address}/#/history"
+    with waypost.connect() as registry, socket.create_server(("127.0.0.1", 0)) as server:
+        for number in range(60):
+            registry.register(f"s-{number:02}", port=server.getsockname()[1], id="one")
+        with chromium() as page:
+            page.goto(url)
+            early = page.get_by_role("link", name="s-01", exact=True)
+            expect(page.get_by_role("link", name="s-59", exact=True)).to_have_count(1)
+            held: list[Route] = []
+            newest = re.compile(r"/history\?(?!.*before=)")
+            with page.expect_request(newest) as poll:
+                page.route(newest, lambda route: held.append(route), times=1)  # noqa: PLW0108
+            page.get_by_role("button", name="Older").click()
+            expect(early).to_have_count(1)
+            with page.expect_request_finished(lambda request: request == poll.value):
+                held[0].continue_()
+            with page.expect_request_finished(lambda request: "before=" in request.url):
+                pass
+            page.get_by_role("button", name="Newer").click()
+            expect(early).to_have_count(0)
 
 
 def test_alarm_turns_red_when_the_majority_is_killed(tmp_path: Path) -> None:

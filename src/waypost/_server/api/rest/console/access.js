@@ -69,7 +69,7 @@ export async function show({ skipped }, { status }) {
         lines.slice(0, PAGE_SIZE).map(line),
         t("This node has recorded no authenticated writes in the last 24 hours.", "最近一天内此节点没有记录。"),
       ),
-      cursorPager("skipped", lines.length > PAGE_SIZE && Number(skipped ?? 0) + PAGE_SIZE),
+      cursorPager("skipped", skipped, lines.length > PAGE_SIZE && Number(skipped ?? 0) + PAGE_SIZE),
     ),
   ];
 }

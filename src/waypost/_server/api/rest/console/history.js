@@ -28,7 +28,7 @@ export async function pageOfChanges(conditions) {
   return [
     changeTable(changes, !conditions.service),
     withinPage,
-    cursorPager("before", past.before, [t("Newer", "更新"), t("Older", "更早")], { part: "" }),
+    cursorPager("before", conditions.before, past.before, [t("Newer", "更新"), t("Older", "更早")], { part: "" }),
     !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
   ];
 }

@@ -35,7 +35,7 @@ export async function show({ prefix, after }) {
         keys.map(row),
         t("No keys found that you have permission to read.", "没有你有权读取的键。"),
       ),
-      cursorPager("after", has_more && keys.at(-1).key),
+      cursorPager("after", after, has_more && keys.at(-1).key),
     ),
   ];
 }

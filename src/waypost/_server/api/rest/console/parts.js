@@ -93,9 +93,11 @@ export function paged(items, name = "offset", size = PAGE_SIZE) {
 
 const earlierCursors = new Map(); // Maps a page's cursor to the cursor of the page that led to it.
 
-/** Creates the buttons that page through a list of unknown length. `next` is empty on the last page. */
-export function cursorPager(name, next, [back, forward] = [t("Previous", "上一页"), t("Next", "下一页")], reset = {}) {
-  const cursor = place()[name] ?? "";
+/**
+ * Creates the buttons that page through a list of unknown length. `next` is empty on the last page.
+ * `cursor` is the one that fetched the page, because the user may have left that page during the request.
+ */
+export function cursorPager(name, cursor, next, [back, forward] = [t("Previous", "上一页"), t("Next", "下一页")], reset = {}) {
   if (!cursor) earlierCursors.clear();
   earlierCursors.set(String(next), cursor);
   return (
