@@ -85,15 +85,6 @@ def rule_name_of(identity: str) -> str:
     return identity.partition("@")[2]
 
 
-def tenant_of(identity: str) -> str:
-    """Return a key that is equal for all identities that one party may be able to create.
-
-    Every subject of a trust rule can log in without an admin, so all of them share one key.
-    """
-    rule = rule_name_of(identity)
-    return f"@{rule}" if rule else identity
-
-
 def grants_for(rule: TrustRule, name: str) -> Grants:
     """Return the canonical grants of a rule for one value of ``{name}``, or raise ``Invalid``."""
     filled = {

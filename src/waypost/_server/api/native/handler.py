@@ -27,7 +27,6 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.traffic import REPORT_BYTES_MAX, Overdue, decode_overdue, decode_report
-from waypost._protocol.trust_rules import tenant_of
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.commands import prepare_commands
@@ -53,6 +52,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
+from waypost._server.tenants import tenant_of
 from waypost._server.transport import peer_frames
 from waypost.errors import (
     Denied,

@@ -17,9 +17,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from waypost._protocol.traffic import REPORT_S, CallCounts
-from waypost._protocol.trust_rules import tenant_of
 from waypost._server.features.traffic.store import RowLimit
 from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import tenant_of
 from waypost.model import ServiceName
 
 FAILED_MIN: Final = 5

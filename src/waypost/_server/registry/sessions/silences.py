@@ -8,7 +8,7 @@ import msgspec
 
 from waypost._protocol.commands import ReportSilence
 from waypost._protocol.health_checks import CheckKey
-from waypost._protocol.trust_rules import tenant_of
+from waypost._server.tenants import tenant_of
 from waypost.model import InstanceId, InstanceKey, ServiceName, SessionId
 
 SECOND_NS: Final = 1_000_000_000

@@ -1,0 +1,46 @@
+"""Tests for the division of a resource among tenants and their subjects."""
+
+from waypost._server.tenants import SharedLimit, account_at
+
+
+def fill(limit: SharedLimit, account: str) -> int:
+    taken = 0
+    while limit.room(account):
+        limit.add(account)
+        taken += 1
+    return taken
+
+
+def test_each_tenant_leaves_as_much_as_it_takes() -> None:
+    limit = SharedLimit(1024)
+    assert [fill(limit, name) for name in ("a", "b", "c")] == [512, 256, 128]
+
+
+def test_more_subjects_do_not_enlarge_a_tenants_share() -> None:
+    for account in ("s{}@guest".format, lambda number: account_at(f"127.0.0.{number}")):
+        limit = SharedLimit(1024)
+        assert sum(fill(limit, account(number)) for number in range(100)) == 512
+        assert fill(limit, "web") == 256
+
+
+def test_one_subject_leaves_room_for_the_others_of_its_rule() -> None:
+    limit = SharedLimit(per_tenant=100)
+    assert [fill(limit, name) for name in ("a@prod", "b@prod", "a@test", "web")] == [
+        50,
+        25,
+        50,
+        100,
+    ]
+
+
+def test_released_units_are_available_again() -> None:
+    limit = SharedLimit(8)
+    limit.add("a@prod", -fill(limit, "a@prod"))
+    assert fill(limit, "web") == 4
+
+
+def test_largest_account_belongs_to_the_largest_tenant() -> None:
+    limit = SharedLimit(100)
+    for account, count in (("web", 5), ("a@guest", 2), ("b@guest", 4)):
+        limit.add(account, count)
+    assert limit.largest() == "b@guest"
