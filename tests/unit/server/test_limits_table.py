@@ -1,0 +1,36 @@
+"""Tests that the table of limits in design/threats.md agrees with the code."""
+
+import pkgutil
+import re
+from pathlib import Path
+
+from waypost._server.registry.auth.limits import Limits
+
+PAGE = Path(__file__).parents[3] / "design/threats.md"
+UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20}
+
+
+def stated_limits() -> list[tuple[str, float]]:
+    """Return the constant and the default of each row."""
+    table = PAGE.read_text().partition("\n## Limits\n")[2]
+    limits: list[tuple[str, float]] = []
+    for row in re.findall(r"^\| (?!\*\*|Resource ).*", table, re.MULTILINE):
+        match = re.fullmatch(r"\|[^|]+\|[^|]+\| ([\d,.]+) ?([KM]iB|)[^|]*\| `([\w.]+)` \|", row)
+        assert match, f"The row needs a resource, a key, a number and one constant: {row}"
+        limits.append((match[3], float(match[1].replace(",", "")) * UNITS[match[2]]))
+    return limits
+
+
+def value_of(constant: str) -> object:
+    owner, _, name = constant.rpartition(".")
+    if owner.endswith(".Limits"):
+        return getattr(Limits(), name)
+    package = "" if constant.startswith("waypost.") else "waypost._server."
+    return pkgutil.resolve_name(f"{package}{owner}:{name}")
+
+
+def test_stated_defaults_equal_the_constants() -> None:
+    stated = stated_limits()
+
+    assert stated
+    assert [(constant, value_of(constant)) for constant, _ in stated] == stated
