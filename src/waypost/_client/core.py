@@ -181,7 +181,7 @@ class ClientCore:
     async def expired(self, name: ServiceName) -> list[Instance]:
         """Return the expired instances of a service that consumers may call as a last resort."""
         try:
-            body = await self.requests.send(wire.EXPIRED, lambda: name)
+            body = await self.requests.send(wire.EXPIRED, lambda: wire.Expired(name))
         except Denied:
             return []
         return [record.instance for record in wire.decode_resolved(body).records]

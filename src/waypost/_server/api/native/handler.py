@@ -599,8 +599,7 @@ class RequestHandler:
             lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
         )
 
-    def _expired(self, frame_id: int, body: str | wire.Expired) -> None:
-        request = wire.Expired(body) if isinstance(body, str) else body
+    def _expired(self, frame_id: int, request: wire.Expired) -> None:
         service = validate_service(request.service)
 
         async def respond() -> wire.Resolved:
