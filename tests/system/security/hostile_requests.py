@@ -319,7 +319,7 @@ _NACOS = {
             for method in ("GET", "POST")
             for path in ("v1/auth", "v1/auth/users", "v3/auth/user")
         ),
-        of=_queries("username=orders&password={token}", "username=odd&password={token}"),
+        of=_queries("username=orders&password={token}", "username={username}&password={token}"),
     ),
 }
 

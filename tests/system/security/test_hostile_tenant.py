@@ -1,7 +1,8 @@
-"""One identity sends hostile requests through every API, and another identity stays unharmed.
+"""One tenant sends hostile requests through every API, and another tenant stays unharmed.
 
-The operations are read from the server's own tables, so a new operation fails the test until
-``hostile_requests.py`` has a request for it.
+Both tenants use the node directly, or share an agent or a pooling proxy. The operations are read
+from the server's own tables, so a new operation fails the test until ``hostile_requests.py`` has a
+request for it.
 """
 
 import asyncio
@@ -16,22 +17,36 @@ from typing import Annotated, Any, get_args
 from xml.etree import ElementTree
 
 import grpc
+import httpx2
 import msgspec
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
+from msgspec.structs import replace
 
+from tests.support.agents import running
 from tests.support.dns_client import DnsClient
 from tests.support.frame_kinds import REQUEST_KINDS
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import payload
 from tests.support.nodes import LocalServer, running_server, secured_config
-from tests.support.secured import allow, bearer, connected
+from tests.support.secured import administer, allow, bearer, connected, connection_string_for
+from tests.support.waiting import TIMEOUT_S
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
+from tests.system.security.two_tenants import (
+    AUDIENCE,
+    ISSUER,
+    SUBJECTS,
+    key_file,
+    login_of,
+    pooling_proxy,
+)
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand
+from waypost._protocol.identities import Grants
+from waypost._protocol.trust_rules import TrustRule
 from waypost._server.api.dns.names import Meaning
 from waypost._server.api.nacos import payloads
 from waypost._server.api.xds import server as xds
@@ -44,6 +59,7 @@ STALL_S_MAX = 0.05
 """The CPU time for which one iteration of the event loop may delay the other identity."""
 BACKUP_BYTES_MAX = 4 << 20
 """A bound on the backup. The accepted requests store far less, and refused ones store nothing."""
+ONLY_FOR_LOGINS = {"POST /v1/acl/logout", "GET /v1/acl/token/self"}
 MOUNTS = {"v1": "/v1/", "eureka": "/eureka/", "nacos": "/nacos"}
 Attack = Callable[[], Awaitable[bool]]
 """Sends one hostile request, and returns True if it was authorized."""
@@ -74,17 +90,63 @@ async def test_every_operation_has_a_hostile_request(server: LocalServer) -> Non
     assert set(hostile.DNS) == set(get_args(Meaning))
 
 
+class Entrance:
+    """The way of both tenants to the HTTP APIs. An agent serves only the Consul API."""
+
+    def __init__(self, server: LocalServer, http: httpx2.AsyncClient, prefix: str) -> None:
+        self.server = server
+        self._http, self._prefix = http, prefix
+
+    def client_for(self, path: str) -> httpx2.AsyncClient:
+        return self._http if path.startswith(self._prefix) else self.server.client
+
+    async def log_in(self, subject: str) -> str:
+        response = await self._http.post("/v1/acl/login", json=login_of(subject))
+        assert response.status_code == 200, response.text
+        token: str = response.json()["SecretID"]
+        return token
+
+
+@pytest.fixture
+async def entrance(
+    request: pytest.FixtureRequest, server: LocalServer, tmp_path: Path
+) -> AsyncIterator[Entrance]:
+    async with contextlib.AsyncExitStack() as stack:
+        address, prefix = server.http_address, "/"
+        if request.param == "agent":
+            token = await allow(server, "machine", register=(), agent=(NODE,))
+            agent = running(connection_string_for(server, token), NODE)
+            address = (await stack.enter_async_context(agent)).agent.addresses["http"]
+            prefix = "/v1/"
+        elif request.param == "proxy":
+            address = stack.enter_context(pooling_proxy(tmp_path, server.http_address))
+        http = httpx2.AsyncClient(base_url=f"http://{address}", timeout=TIMEOUT_S, verify=False)
+        yield Entrance(server, await stack.enter_async_context(http), prefix)
+
+
+async def trust(server: LocalServer, directory: Path, name: str, **grants: Any) -> None:
+    """Add a rule for the subjects ``NAME:*``."""
+    rule = TrustRule(name, ISSUER, AUDIENCE, f"{name}:{{name}}", Grants(resolve=("*",), **grants))
+    await administer(server, "trust", rule=replace(rule, jwks_file=key_file(directory)))
+
+
 class Client:
     """An identity with a client for each API."""
 
-    def __init__(self, server: LocalServer, token: str) -> None:
-        self.server = server
+    def __init__(self, entrance: Entrance, token: str) -> None:
+        self.entrance = entrance
+        self.server = entrance.server
         self.token = token
-        self.headers = bearer(token) | {"x-waypost-node": NODE, "accept": "application/json"}
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return bearer(self.token) | {"x-waypost-node": NODE, "accept": "application/json"}
 
     async def send(self, method: str, path: str, body: object = None, **headers: str) -> str:
-        options = {"method": method, "json": body, "headers": self.headers | headers}
-        return (await self.server.request(path, **options)).text
+        http = self.entrance.client_for(path)
+        response = await http.request(method, path, json=body, headers=self.headers | headers)
+        assert response.status_code == 200, response.text
+        return response.text
 
     async def get(self, path: str) -> Any:
         return json.loads(await self.send("GET", path))
@@ -97,6 +159,7 @@ class Client:
 
 
 class Attacker(Client):
+    name = "odd"
     lock = ""
     """The id of the victim's lock session."""
 
@@ -119,9 +182,11 @@ class Attacker(Client):
         method, path = operation.split()
         url = f"{path.format_map(hostile.PATH_VALUES | case.values)}?{case.query}"
         url = url.replace("{lock}", self.lock).replace("{token}", self.token)
+        url = url.replace("{username}", self.name)
         body = {"content": case.body} if isinstance(case.body, str) else {"json": case.body}
         headers = {} if "/login" in path else self.headers
-        async with self.server.client.stream(method, url, headers=headers, **body) as response:
+        http = self.entrance.client_for(url)
+        async with http.stream(method, url, headers=headers, **body) as response:
             if "event-stream" not in response.headers.get("content-type", ""):
                 await response.aread()
             return response.status_code not in (401, 403)
@@ -129,7 +194,7 @@ class Attacker(Client):
     async def native(self, kind: Any, body: Any) -> bool:
         token: str | None = self.token
         if kind == wire.AGENT_TUNNEL:  # This frame replaces HELLO.
-            token, body = None, msgspec.structs.replace(body, token=token)
+            token, body = None, replace(body, token=token)
         async with connected(self.server, token) as peer:
             frame_id = peer.request(kind, body)
             if kind in (wire.UNWATCH, wire.SEEN, wire.CHOICE, wire.PONG):
@@ -139,7 +204,7 @@ class Attacker(Client):
             return frame[0] != wire.FAULT or wire.decode_fault(frame[2]).code != "denied"
 
     async def nacos(self, kind: Any, body: Any) -> bool:
-        login = f"/nacos/v1/auth/login?username=odd&password={self.token}"
+        login = f"/nacos/v1/auth/login?username={self.name}&password={self.token}"
         token = (await self.server.request(login, method="POST")).json()["accessToken"]
         peer = await NacosPeer.connect(self.server.addresses["nacos"])
         try:
@@ -197,6 +262,11 @@ class Victim(Client):
         ]
         await self.send("PUT", f"/v1/kv/orders/leader?acquire={lock}", "me")
         return lock
+
+    async def log_in_and_out(self) -> None:
+        """Use the connection that the other tenant has just left, if the two share it."""
+        token = await self.entrance.log_in("shop:cart")
+        await Client(self.entrance, token).send("POST", "/v1/acl/logout")
 
     async def responses(self) -> dict[str, object]:
         """Return this identity's service as every API shows it, including catalog-wide lists."""
@@ -293,18 +363,30 @@ async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
     return meter.longest_s, any(authorized)
 
 
+@pytest.mark.parametrize(
+    ("entrance", "subjects"),
+    [("node", 0), ("node", SUBJECTS), ("agent", SUBJECTS), ("proxy", SUBJECTS)],
+    indirect=["entrance"],
+)
 async def test_hostile_tenant_does_not_harm_another(
-    server: LocalServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    entrance: Entrance, subjects: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    victim = Victim(server, await allow(server, "orders", keys=("orders/",)))
-    attacker = Attacker(server, await allow(server, "odd", **hostile.GRANTS))
-    admin = Client(server, await allow(server, "ann", admin=True))
+    """The attacker is a static identity, or changes its subject for each operation."""
+    server = entrance.server
+    await trust(server, tmp_path, "shop", register=("{name}",), keys=("{name}/",))
+    await trust(server, tmp_path, "guest", **hostile.GRANTS)
+    victim = Victim(entrance, await entrance.log_in("shop:orders"))
+    attacker = Attacker(entrance, await allow(server, "odd", **hostile.GRANTS))
+    admin = Client(entrance, await allow(server, "ann", admin=True))
     attacker.lock = await victim.register()
     catalog = server.node.catalog
     state, responses = state_of_victim(catalog), await victim.responses()
     denied, stalls = set[str](), dict[str, float]()
 
-    for operation, attacks in attacker.attacks():
+    for number, (operation, attacks) in enumerate(attacker.attacks()):
+        if subjects:
+            attacker.name = f"s{number % subjects}@guest"
+            attacker.token = await entrance.log_in(f"guest:s{number % subjects}")
         await attacker.native(wire.WRITE, hostile.SQUATTER)
         revision = catalog.revision
         stall_s, is_authorized = await stall_of(attacks)
@@ -312,11 +394,13 @@ async def test_hostile_tenant_does_not_harm_another(
             denied.add(operation)
         if stall_s > STALL_S_MAX:
             stalls[operation] = stall_s
+        has_written = catalog.revision != revision
+        await victim.log_in_and_out()
         assert state_of_victim(catalog) == state, operation
-        if catalog.revision != revision:
+        if has_written:
             assert await victim.responses() == responses, operation
 
-    assert denied == hostile.DENIED
+    assert denied == hostile.DENIED - (ONLY_FOR_LOGINS if subjects else set())
     assert await victim.responses() == responses
     # Only operators see the definitions of other services' checks.
     checks = msgspec.convert(await admin.get("/v1/health/state/any"), list[GoCheck])
