@@ -10,12 +10,14 @@ thus take half of a resource, the next a quarter, and so on, and no number of te
 configured. The same rule divides the part of a tenant among its subjects.
 """
 
-from typing import Final
+from collections import OrderedDict
+from typing import Final, Generic, TypeVar
 
 from waypost._protocol.trust_rules import rule_name_of
 
 _NO_TOKEN: Final = "*"
 """The suffix of the accounts without a token, which is not a valid name for a trust rule."""
+_T = TypeVar("_T")
 
 
 def tenant_of(account: str) -> str:
@@ -24,9 +26,20 @@ def tenant_of(account: str) -> str:
     return f"@{rule}" if rule else account
 
 
-def account_at(network: str) -> str:
-    """Return the account of the clients without a token at an address or in a network."""
-    return f"{network}@{_NO_TOKEN}"
+def account_at(network: str, *, is_tenant: bool = False) -> str:
+    """Return the account of the clients without a token at an address or in a network.
+
+    Where nobody needs a token, ``is_tenant`` makes each address a tenant of its own.
+    """
+    return f"{network}@{'' if is_tenant else _NO_TOKEN}"
+
+
+def describe(party: str) -> str:
+    """Return the name of an account or a tenant, for use in an error message."""
+    name, at, rule = party.partition("@")
+    if at and rule in ("", _NO_TOKEN):
+        return f"the address {name}" if name else "the group of clients without a token"
+    return f"the identity {party!r}" if name else f"the trust rule {rule!r}"
 
 
 def fair_room(free: int, held: int) -> int:
@@ -37,37 +50,96 @@ def fair_room(free: int, held: int) -> int:
 class SharedLimit:
     """The use of one resource by all accounts."""
 
-    __slots__ = ("_by_account", "_by_tenant", "_capacity", "_per_tenant", "total")
+    __slots__ = ("_accounts", "_by_tenant", "_capacity", "_per_tenant", "total")
 
     def __init__(self, capacity: int | None = None, *, per_tenant: int | None = None) -> None:
         """``capacity`` limits all tenants together, and ``per_tenant`` limits each of them."""
         assert capacity is not None or per_tenant is not None
         self._capacity, self._per_tenant = capacity, per_tenant
         self._by_tenant: dict[str, int] = {}
-        self._by_account: dict[str, int] = {}
+        self._accounts: dict[str, dict[str, int]] = {}
+        """The units of each account, by tenant."""
         self.total = 0
+
+    def held(self, account: str) -> int:
+        """Return the number of units that an account has."""
+        return self._accounts.get(tenant_of(account), {}).get(account, 0)
+
+    def held_by_tenant(self, tenant: str) -> int:
+        """Return the number of units that all accounts of a tenant have."""
+        return self._by_tenant.get(tenant, 0)
 
     def room(self, account: str) -> int:
         """Return the number of further units that an account may take."""
         tenant = tenant_of(account)
-        held, rooms = self._by_tenant.get(tenant, 0), []
+        room = self.room_of_tenant(tenant)
+        return room if tenant == account else fair_room(room, self.held(account))
+
+    def room_of_tenant(self, tenant: str) -> int:
+        """Return the number of further units that the accounts of a tenant may take together."""
+        held, rooms = self._by_tenant.get(tenant, 0), list[int]()
         if self._capacity is not None:
             rooms.append(fair_room(self._capacity - self.total, held))
         if self._per_tenant is not None:
             rooms.append(max(0, self._per_tenant - held))
-        room = min(rooms)
-        return room if tenant == account else fair_room(room, self._by_account.get(account, 0))
+        return min(rooms)
 
     def add(self, account: str, count: int = 1) -> None:
         """Count units without checking the limit, or release them if ``count`` is negative."""
         self.total += count
-        for held, key in ((self._by_account, account), (self._by_tenant, tenant_of(account))):
+        tenant = tenant_of(account)
+        accounts = self._accounts.setdefault(tenant, {})
+        for held, key in ((accounts, account), (self._by_tenant, tenant)):
             held[key] = held.get(key, 0) + count
             if not held[key]:
                 del held[key]
+        if not accounts:
+            del self._accounts[tenant]
 
-    def largest(self) -> str:
-        """Return the largest account of the largest tenant, which a full cache evicts first."""
-        tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
-        accounts = (each for each in self._by_account if tenant_of(each) == tenant)
-        return max(accounts, key=self._by_account.__getitem__)
+    def largest(self, tenant: str | None = None) -> str:
+        """Return the largest account of a tenant, by default of the largest tenant.
+
+        A full cache evicts the entries of this account first.
+        """
+        if tenant is None:
+            tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
+        accounts = self._accounts[tenant]
+        return max(accounts, key=accounts.__getitem__)
+
+
+class FairQueue(Generic[_T]):
+    """A queue of distinct items in which tenants take turns, and so do a tenant's subjects."""
+
+    __slots__ = ("_tenants",)
+
+    def __init__(self) -> None:
+        self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[_T, None]]]()
+
+    def __bool__(self) -> bool:
+        return bool(self._tenants)
+
+    def push(self, account: str, item: _T) -> None:
+        """Queue an item behind the others of its account, unless it is already among them."""
+        accounts = self._tenants.setdefault(tenant_of(account), OrderedDict())
+        accounts.setdefault(account, OrderedDict())[item] = None
+
+    def pop(self, limit: SharedLimit | None = None) -> _T | None:
+        """Remove and return the next item, or None if there is none.
+
+        With a ``limit``, skip each tenant whose next account has no room.
+        """
+        for tenant, accounts in self._tenants.items():
+            account, items = next(iter(accounts.items()))
+            accounts.move_to_end(account)
+            if limit is None or limit.room(account):
+                item, _ = items.popitem(last=False)
+                if not items:
+                    del accounts[account]
+                self._tenants.move_to_end(tenant)
+                if not accounts:
+                    del self._tenants[tenant]
+                return item
+        return None
+
+    def clear(self) -> None:
+        self._tenants.clear()

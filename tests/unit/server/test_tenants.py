@@ -1,6 +1,6 @@
 """Tests for the division of a resource among tenants and their subjects."""
 
-from waypost._server.tenants import SharedLimit, account_at
+from waypost._server.tenants import FairQueue, SharedLimit, account_at
 
 
 def fill(limit: SharedLimit, account: str) -> int:
@@ -44,3 +44,21 @@ def test_largest_account_belongs_to_the_largest_tenant() -> None:
     for account, count in (("web", 5), ("a@guest", 2), ("b@guest", 4)):
         limit.add(account, count)
     assert limit.largest() == "b@guest"
+
+
+def test_tenants_take_turns_in_a_queue_and_so_do_their_subjects() -> None:
+    queue = FairQueue[str]()
+    for item in ("a@guest 1", "a@guest 2", "a@guest 1", "b@guest 1", "web 1", "web 2"):
+        queue.push(item.split()[0], item)
+
+    assert list(iter(queue.pop, None)) == ["a@guest 1", "web 1", "b@guest 1", "web 2", "a@guest 2"]
+    assert not queue
+
+
+def test_queue_skips_a_tenant_without_room() -> None:
+    queue, limit = FairQueue[str](), SharedLimit(8)
+    fill(limit, "guest")
+    for account in ("guest", "web"):
+        queue.push(account, account)
+
+    assert [queue.pop(limit), queue.pop(limit), queue.pop()] == ["web", None, "guest"]
