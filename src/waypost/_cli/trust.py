@@ -24,11 +24,21 @@ def trust() -> None:
 @click.option("--issuer", required=True, metavar="URL", help="The required 'iss' claim.")
 @click.option("--audience", required=True, metavar="TEXT", help="The required 'aud' claim.")
 @click.option(
-    "--subject",
-    required=True,
-    metavar="TEXT",
-    help="The required 'sub' claim. '{name}' matches one segment, and the grants can use it. "
-    "'{any}' matches a segment that is ignored.",
+    "--claim",
+    "claims",
+    multiple=True,
+    metavar="NAME=GLOB",
+    help="Require a claim. A nested claim's NAME is a JSON pointer. '*' and '{any}' match inside "
+    "one segment, and a last segment '*' matches the rest. '{name}' matches the identity's name, "
+    "which the grants can use. Repeatable.",
+)
+@click.option(
+    "--subject", "subjects", multiple=True, metavar="GLOB", help="Short for --claim sub=GLOB."
+)
+@click.option(
+    "--lowercase-name",
+    is_flag=True,
+    help="Let '{name}' match uppercase letters, and convert them to lowercase.",
 )
 @grant_options
 @click.option(
@@ -63,7 +73,9 @@ def add(
     name: str,
     issuer: str,
     audience: str,
-    subject: str,
+    claims: tuple[str, ...],
+    subjects: tuple[str, ...],
+    lowercase_name: bool,
     grants: Grants,
     lifetime: float,
     jwks_file: str,
@@ -77,8 +89,19 @@ def add(
     load the issuer's keys, but still adds the rule.
     """
     grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
-    files = jwks_file, issuer_ca_file, issuer_token_file
-    rule = TrustRule(name, issuer, audience, subject, grants, round(lifetime * 1000), *files)
+    required = {("sub", glob) for glob in subjects} | {text.partition("=")[::2] for text in claims}
+    rule = TrustRule(
+        name,
+        issuer,
+        audience,
+        tuple(sorted(required)),
+        grants,
+        lifetime_ms=round(lifetime * 1000),
+        jwks_file=jwks_file,
+        ca_file=issuer_ca_file,
+        token_file=issuer_token_file,
+        lowercases_name=lowercase_name,
+    )
     return run(_add(server, rule), f"add the trust rule {name}", server)
 
 
@@ -122,8 +145,11 @@ async def _add(server: str, rule: TrustRule) -> int:
 async def _list(server: str) -> int:
     rules = (await request_access(server, AccessRequest("list"))).rules
     if output.is_for_people():
-        rows = [[r.name, r.issuer, r.audience, r.subject, grants_text(r.grants)] for r in rules]
-        output.print_table(("NAME", "ISSUER", "AUDIENCE", "SUBJECT", "PERMISSIONS"), rows, "")
+        rows = [
+            [r.name, r.issuer, r.audience, " ".join(map("=".join, r.claims)), grants_text(r.grants)]
+            for r in rules
+        ]
+        output.print_table(("NAME", "ISSUER", "AUDIENCE", "CLAIMS", "PERMISSIONS"), rows, "")
     else:
         asdict = msgspec.structs.asdict
         output.print_json({"rules": [asdict(r) | {"grants": asdict(r.grants)} for r in rules]})

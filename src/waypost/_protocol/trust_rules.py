@@ -1,21 +1,26 @@
-"""Trust rules, which map the subject of a JSON Web Token (JWT) to an identity and its grants.
+"""Trust rules, which map the claims of a JSON Web Token (JWT) to an identity and its grants.
 
 The identity of a workload is named ``NAME@RULE``. An admin cannot create a name that contains '@',
-so a login never takes over an identity that has a permanent token.
+so a login never takes over an identity that has a permanent token. All subjects that a rule maps to
+one name share that identity.
 """
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
 
+from waypost._protocol.claims import NAME, Claims, compile_glob, fixes_first_part, validate_claim
 from waypost._protocol.identities import Grants, validate_grants
 from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid
+from waypost.model._limits import NODE_CHARS_MAX
 
 RULES_MAX: Final = 64
 """The maximum number of trust rules. Each login compares its JWT with all of them."""
+CLAIMS_MAX: Final = 8
+"""The maximum number of claims that a rule requires, which bounds the work for a login."""
 JWT_CHARS_MAX: Final = 4_000
 """The maximum length of a JWT, which must fit a first frame. Kubernetes needs about 1,000."""
 LIFETIME_MS: Final = 900_000
@@ -31,16 +36,22 @@ less. A shorter time would make thousands of clients load a cluster that is alre
 """
 _LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
 """The allowed lifetimes. A shorter one leaves no time to renew. Nomad never renews its tokens."""
-_PLACEHOLDER: Final = "{name}"
-_SEGMENT: Final = "([a-z0-9][a-z0-9_-]{0,62})"
-"""The text that ``{name}`` matches.
+_SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
+"""The text that ``{name}`` matches if it becomes a part of a service name.
 
 Service names ignore case, so uppercase letters would give two subjects the same service. Some APIs
 read '.' as the separator of a namespace.
 """
-_ANY: Final = "{any}"
-_ANY_SEGMENT: Final = "[^:/]++"
-"""The text that ``{any}`` matches. It never backtracks, because the subject is not yet verified."""
+_HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
+"""The text that ``{name}`` matches otherwise, which includes the names of machines."""
+_OWNER_CLAIMS: Final = {
+    "https://token.actions.githubusercontent.com": (
+        *("repository_owner", "repository_owner_id", "repository", "repository_id"),
+        *("enterprise", "enterprise_id", "sub"),
+    ),
+    "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
+}
+"""The issuers that sign for anyone and any audience, and the claims that start with the owner."""
 _RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -50,10 +61,10 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     issuer: str
     audience: str
-    subject: str
-    """The required ``sub`` claim, which may contain ``{name}`` once, and ``{any}``."""
+    claims: tuple[tuple[str, str], ...]
+    """The name and the glob of each required claim. One glob may contain ``{name}``."""
     grants: Grants
-    """The grants, in which ``{name}`` stands for the matched part of the subject."""
+    """The grants, in which ``{name}`` stands for the matched part of a claim."""
     lifetime_ms: int = LIFETIME_MS
     jwks_file: str = ""
     """The file on each node that holds the issuer's keys, or "" to use OIDC discovery."""
@@ -61,6 +72,8 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The file on each node that holds the CA for discovery, or "" for the system's CAs."""
     token_file: str = ""
     """The file on each node that holds a bearer token for discovery, or "" to send none."""
+    lowercases_name: bool = False
+    """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
     serial: int = 0
     """A number that the catalog changes when tokens are revoked, so that none is issued again."""
 
@@ -70,14 +83,45 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return msgspec.structs.replace(self, serial=0)
 
 
-def match_subject(rule: TrustRule, subject: str) -> str | None:
-    """Return the value of ``{name}``, or None if the subject does not match the rule.
+class Match(NamedTuple):
+    """The result of ``match_claims`` for claims that a rule accepts."""
 
-    If the rule has no placeholder, the value is the rule's name.
-    """
-    pattern = re.escape(rule.subject).replace(re.escape(_PLACEHOLDER), _SEGMENT)
-    match = re.fullmatch(pattern.replace(re.escape(_ANY), _ANY_SEGMENT), subject)
-    return match and (match[1] if match.lastindex else rule.name)
+    name: str
+    """The value of ``{name}``, or the rule's name if no glob contains the placeholder."""
+    claims: Claims
+    """The subject, and the claims and list items that have matched."""
+
+
+class Mismatch(NamedTuple):
+    """The first requirement of a rule that the claims do not meet."""
+
+    claim: str
+    glob: str
+
+
+def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
+    """Compare claims with the globs of a rule. A list matches if one of its items does."""
+    name, matched = rule.name, {"sub": claims.get("sub", "")}
+    name_pattern = _name_pattern(rule)
+    for claim, glob in rule.claims:
+        value = claims.get(claim, ())
+        texts = (value,) if isinstance(value, str) else sorted(value)
+        matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
+        # The order of a list must not choose among several names.
+        if not matches or (NAME in glob and len({each[1].lower() for each in matches}) > 1):
+            return Mismatch(claim, glob)
+        if NAME in glob:
+            name = matches[0][1].lower()
+        is_text = isinstance(value, str)
+        matched[claim] = value if is_text else (*matched.get(claim, ()), matches[0][0])
+    return Match(name, matched)
+
+
+def _name_pattern(rule: TrustRule) -> str:
+    grants = rule.grants
+    names_service = NAME in "".join((*grants.register, *grants.resolve, *grants.operate))
+    pattern = _SERVICE_NAME if names_service else _HOST_NAME
+    return pattern.replace("a-z", "A-Za-z") if rule.lowercases_name else pattern
 
 
 def rule_name_of(identity: str) -> str:
@@ -88,7 +132,7 @@ def rule_name_of(identity: str) -> str:
 def grants_for(rule: TrustRule, name: str) -> Grants:
     """Return the canonical grants of a rule for one value of ``{name}``, or raise ``Invalid``."""
     filled = {
-        field: tuple(pattern.replace(_PLACEHOLDER, name) for pattern in patterns)
+        field: tuple(pattern.replace(NAME, name) for pattern in patterns)
         for field, patterns in msgspec.structs.asdict(rule.grants).items()
         if not isinstance(patterns, bool)
     }
@@ -114,7 +158,7 @@ def validate_trust_rule(rule: TrustRule) -> None:
             "The rule name is invalid. Use 1 to 32 lowercase letters, digits, '_' or '-'.",
             field="name",
         )
-    for field in ("issuer", "audience", "subject"):
+    for field in ("issuer", "audience"):
         if not getattr(rule, field):
             raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
     if not rule.jwks_file and not is_safe_url(rule.issuer):
@@ -123,25 +167,39 @@ def validate_trust_rule(rule: TrustRule) -> None:
             "URL, or pass --jwks-file.",
             field="issuer",
         )
-    if re.search(r"[{}*]", rule.subject.replace(_PLACEHOLDER, "-", 1).replace(_ANY, "-")):
-        raise Invalid(
-            "The subject has an unsupported wildcard. Use '{name}' at most once, or '{any}'.",
-            field="subject",
-        )
-    if re.search(r"\}[^:/]*\{|\{any\}[^:/]", rule.subject):
-        raise Invalid(
-            "The subject is ambiguous. Put ':' or '/' between placeholders, and after '{any}'.",
-            field="subject",
-        )
+    _validate_claims(rule)
     if rule.grants.admin:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
-    if _PLACEHOLDER not in rule.subject and _PLACEHOLDER in repr(rule.grants):
-        raise Invalid(
-            "The grants use '{name}', but the subject does not. Add it to the subject.",
-            field="grants",
-        )
     if rule.lifetime_ms not in _LIFETIMES_MS:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if any(path[:1] not in ("", "/") for path in (rule.jwks_file, rule.ca_file, rule.token_file)):
         raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
     grants_for(rule, "name")
+
+
+def _validate_claims(rule: TrustRule) -> None:
+    if not 0 < len(rule.claims) <= CLAIMS_MAX:
+        raise Invalid(
+            f"A rule must require 1 to {CLAIMS_MAX} claims. Pass --subject or --claim. To accept "
+            "every user of the issuer, pass --subject '*'.",
+            field="claims",
+        )
+    for claim, glob in rule.claims:
+        validate_claim(claim, glob)
+    names = sum(glob.count(NAME) for _, glob in rule.claims)
+    if names > 1:
+        raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
+    if not names and (rule.lowercases_name or NAME in repr(rule.grants)):
+        raise Invalid(
+            "The grants or --lowercase-name need '{name}', but no claim has it. Add it to a glob.",
+            field="claims",
+        )
+    owner_claims = _OWNER_CLAIMS.get(rule.issuer)
+    if owner_claims and not any(
+        claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.claims
+    ):
+        raise Invalid(
+            f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "
+            f"organization, as in --claim {owner_claims[0]}=acme.",
+            field="claims",
+        )

@@ -126,7 +126,8 @@ async def entrance(
 
 async def trust(server: LocalServer, directory: Path, name: str, **grants: Any) -> None:
     """Add a rule for the subjects ``NAME:*``."""
-    rule = TrustRule(name, ISSUER, AUDIENCE, f"{name}:{{name}}", Grants(resolve=("*",), **grants))
+    claims = (("sub", f"{name}:{{name}}"),)
+    rule = TrustRule(name, ISSUER, AUDIENCE, claims, Grants(resolve=("*",), **grants))
     await administer(server, "trust", rule=replace(rule, jwks_file=key_file(directory)))
 
 

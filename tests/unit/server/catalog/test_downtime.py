@@ -55,7 +55,7 @@ class Machine:
                 self.write(ExpireCredentials())
 
     def log_in(self, *tokens: bytes) -> None:
-        self.write(PutTrustRule(TrustRule("prod", "https://issuer.invalid", "a", "s", Grants())))
+        self.write(PutTrustRule(TrustRule("prod", "https://issuer.invalid", "a", (), Grants())))
         rule, until_ms = self.catalog.identities.rules["prod"], self.catalog.now_ms + DAY
         self.write(*(LogIn("job@prod", "", rule, Grants(), each, until_ms, "") for each in tokens))
 

@@ -75,7 +75,7 @@ from waypost.model import Attachment, Instance
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)
 OWN = session_of("me", "s")
 LOCK_SESSION = lock_session_id_of("me", b"0123456789")
-RULE = TrustRule("prod", "https://issuer", "waypost", "me", Grants())
+RULE = TrustRule("prod", "https://issuer", "waypost", (), Grants())
 CHECK = Check("c", "ttl", ttl_ms=1_000)
 
 COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {

@@ -21,7 +21,7 @@ OWNER = "orders@prod"
 
 
 def log_in(cluster: Cluster, lifetime_s: int, name: str = OWNER) -> None:
-    cluster.write(PutTrustRule(TrustRule("prod", "https://issuer.invalid", "a", "s", Grants())))
+    cluster.write(PutTrustRule(TrustRule("prod", "https://issuer.invalid", "a", (), Grants())))
     catalog = cluster.catalog
     token, until_ms = b"%d" % catalog.revision, catalog.now_ms + lifetime_s * 1000
     cluster.write(LogIn(name, "", catalog.identities.rules["prod"], Grants(), token, until_ms, ""))

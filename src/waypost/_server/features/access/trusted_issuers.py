@@ -11,8 +11,9 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from waypost._protocol.claims import select_claims
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import JWT_CHARS_MAX, TrustRule, match_subject
+from waypost._protocol.trust_rules import JWT_CHARS_MAX, Mismatch, TrustRule, match_claims
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
@@ -91,8 +92,10 @@ class TrustedIssuers:
         for _, rule in rules:
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
                 continue
-            if (name := match_subject(rule, subject)) is None:
+            match = match_claims(rule, select_claims(claims, dict(rule.claims)))
+            if isinstance(match, Mismatch):
                 continue
+            name = match.name
             try:
                 await self._issuer_of(rule).verify(text, rule.audience)
             except (Unauthenticated, Unavailable) as error:

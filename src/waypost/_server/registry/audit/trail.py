@@ -75,7 +75,7 @@ _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
-    *("subject", "issuer", "audience"),
+    *("subject", "issuer", "audience", "claims"),
 }
 """The command fields that are written to the audit log. These fields contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry", "trust_rule")

@@ -1,0 +1,95 @@
+"""Read the claims of a JSON Web Token (JWT), and match them with globs.
+
+A glob consists of *segments*, which ':' and '/' separate. A wildcard stays inside its segment, so
+that a value cannot imitate the segments that follow. The only exception is a last segment ``*``,
+which matches the rest of the value.
+
+Invariant: a valid glob matches a value in at most one way. ``{name}`` is therefore unambiguous,
+and the time for a match is linear in the length of the value, which is not yet verified.
+"""
+
+import json
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+from waypost.errors import Invalid, shortened
+from waypost.model._limits import ITEMS_MAX, PATTERN_CHARS_MAX
+
+NAME: Final = "{name}"
+_WILDCARDS: Final = {"*": "[^:/]*", "{any}": "[^:/]+"}
+_PLACEHOLDERS: Final = re.compile(r"(\*|\{any\}|\{name\})")
+_AMBIGUOUS: Final = re.compile(r"\*[^:/]*\*|\*[\w.-]*\{name\}|\{name\}[\w.-]*\*", re.ASCII)
+"""Two wildcards in one segment, or a wildcard that could take a part of the name."""
+_COMPILED_MAX: Final = 512
+"""The number of cached globs, which is enough for the most claims of the most rules."""
+
+Claims = dict[str, str | tuple[str, ...]]
+"""The text of each claim, or the texts of its items if it is a list, by name or JSON pointer."""
+
+
+def select_claims(payload: dict[str, Any], names: Iterable[str]) -> Claims:
+    """Return the named claims of a JWT's payload, without those that are missing or unusable.
+
+    A name that starts with '/' is a JSON pointer (RFC 6901) through nested objects.
+    """
+    claims: Claims = {}
+    for name in names:
+        value: Any = payload
+        for key in _keys_of(name):
+            value = value.get(key) if isinstance(value, dict) else None
+        if isinstance(value, list):
+            claims[name] = tuple(filter(None, map(_text_of, value[:ITEMS_MAX])))
+        elif text := _text_of(value):
+            claims[name] = text
+    return claims
+
+
+def _keys_of(name: str) -> list[str]:
+    if not name.startswith("/"):
+        return [name]
+    return [key.replace("~1", "/").replace("~0", "~") for key in name[1:].split("/")]
+
+
+def _text_of(value: object) -> str:
+    """Return a string, or a number or boolean as JSON. Return "" for any other value."""
+    if isinstance(value, str):
+        return value if value.isprintable() else ""
+    return json.dumps(value) if isinstance(value, int | float) else ""
+
+
+@lru_cache(_COMPILED_MAX)
+def compile_glob(glob: str, name_pattern: str) -> re.Pattern[str]:
+    """Translate a valid glob to a regular expression, whose only group is ``{name}``."""
+    patterns = {**_WILDCARDS, NAME: f"({name_pattern})"}
+    is_open = glob == "*" or glob.endswith((":*", "/*"))
+    parts = _PLACEHOLDERS.split(glob[:-1] if is_open else glob)
+    return re.compile("".join(patterns.get(p) or re.escape(p) for p in parts) + ".+" * is_open)
+
+
+def fixes_first_part(glob: str) -> bool:
+    """Return True if a glob has no placeholder before its first '/'."""
+    return not _PLACEHOLDERS.search(glob.partition("/")[0])
+
+
+def validate_claim(name: str, glob: str) -> None:
+    """Raise ``Invalid`` unless the name of a claim and its glob are well-formed."""
+    if not all(0 < len(text) <= PATTERN_CHARS_MAX and text.isprintable() for text in (name, glob)):
+        raise Invalid(
+            f"The claim {shortened(name, 80)!r} or its glob is invalid. Use 1 to "
+            f"{PATTERN_CHARS_MAX} printable characters for each.",
+            field="claims",
+        )
+    if re.search("[{}]", _PLACEHOLDERS.sub("-", glob)):
+        raise Invalid(
+            f"The glob for the claim {name!r} has an unknown placeholder. Use '*', '{{any}}' or "
+            "'{name}'.",
+            field="claims",
+        )
+    if _AMBIGUOUS.search(glob.replace("{any}", "*")):
+        raise Invalid(
+            f"The glob for the claim {name!r} is ambiguous. Put ':' or '/' between its "
+            "placeholders.",
+            field="claims",
+        )
