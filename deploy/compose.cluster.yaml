@@ -25,7 +25,7 @@ services:
   secret:
     <<: *container
     entrypoint: [sh, -c]
-    command: ["umask 077; test -s secret || waypost cluster secret > secret"]
+    command: ["test -e secret || waypost cluster secret --output secret"]
     working_dir: /var/lib/waypost
     healthcheck: {disable: true}
     volumes: ["secret:/var/lib/waypost"]

@@ -17,6 +17,7 @@ import click
 from waypost._cli import exits
 from waypost._cli.options import address_option
 from waypost._cli.port_holder import listen_problem
+from waypost._cli.secret_output import warn_if_exposed
 from waypost._cli.serve.log import log_to_stderr
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
@@ -100,6 +101,7 @@ def agent(server: str, verbose: int, **options: Any) -> int:
     71 cannot listen on the address.
     """
     config = AgentConfig(registry=parse_connection_string(server), **options)
+    warn_if_exposed(config.registry.file, config.registry.jwt_file, config.default_token_file)
     log_to_stderr(verbose)
     raise_files_max()
     # The modules are loaded now, so collect the garbage of requests at Python's usual rate.

@@ -16,7 +16,8 @@ import msgspec
 
 from waypost._cli import exits, output
 from waypost._cli.client_calls import run
-from waypost._cli.options import duration, is_given, json_option, server_option
+from waypost._cli.options import duration, is_given, json_option, server_option, with_options
+from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
 from waypost._protocol.connection_string import connection_text, parse_connection_string
@@ -32,6 +33,7 @@ from waypost._protocol.identities import (
     validate_token,
 )
 from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
+from waypost.errors import Rejected
 
 _MODES: Final = {
     "open": "open (any client can read and change everything)",
@@ -88,6 +90,19 @@ _token_file = click.option(
     help="Use the token in FILE instead of generating one. You can create a suitable token "
     "with 'openssl rand -hex 32'.",
 )
+_token_only = click.option(
+    "--token-only",
+    is_flag=True,
+    help="Output only the token instead of a connection string, for HTTP and Consul clients.",
+)
+_token_options = with_options(_token_file, output_option, _token_only)
+
+
+class _Delivery(msgspec.Struct, frozen=True):
+    """The destination and the format of a new token."""
+
+    file: Path | None
+    is_token_only: bool
 
 
 @click.command(short_help="Create an identity and print its token.")
@@ -116,7 +131,7 @@ _token_file = click.option(
 )
 @click.option("--replace", is_flag=True, help="Replace the permissions of an existing identity.")
 @click.option("--list", "lists", is_flag=True, help="List all identities and their permissions.")
-@_token_file
+@_token_options
 @server_option
 @json_option
 def allow(
@@ -129,6 +144,8 @@ def allow(
     replace: bool,
     lists: bool,
     token_file: Path | None,
+    file: Path | None,
+    token_only: bool,
     server: str,
 ) -> int | None:
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
@@ -152,8 +169,9 @@ def allow(
     if certificate_name:
         token, sha256 = "", sha256_of_name(certificate_name)
     request = AccessRequest("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
+    is_new = not (token_file or certificate_name)
     return run(
-        _allow(server, request, token, is_new=not (token_file or certificate_name)),
+        _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
         f"create the identity {name}",
         server,
     )
@@ -169,14 +187,17 @@ def allow(
     metavar="TIME",
     help="How long the previous tokens remain valid.",
 )
-@_token_file
+@_token_options
 @server_option
 @json_option
-def rotate(name: str, old: float, token_file: Path | None, server: str) -> int | None:
+def rotate(
+    name: str, old: float, token_file: Path | None, file: Path | None, token_only: bool, server: str
+) -> int | None:
     """Issue and print a new token for the identity NAME. Its instances stay registered."""
     token = _token_from(token_file)
     request = AccessRequest("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
-    return run(_rotate(server, request, token), f"rotate the token of {name}", server)
+    work = _rotate(server, request, token, _Delivery(file, token_only))
+    return run(work, f"rotate the token of {name}", server)
 
 
 @click.command(short_help="Revoke an identity and deregister its instances.")
@@ -226,14 +247,21 @@ def _token_from(file: Path | None) -> str:
     return token
 
 
-async def _allow(server: str, request: AccessRequest, token: str, *, is_new: bool) -> int:
+async def _allow(
+    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
+) -> int:
     if is_new:
         known = await request_access(server, AccessRequest("list", request.name))
         if known.identities:  # The identity already exists, so do not replace its tokens.
             request, token = msgspec.structs.replace(request, sha256=b""), ""
+            if delivery.file is not None and not delivery.file.exists():
+                raise Rejected(
+                    "The identity already exists, and its token cannot be retrieved. Run 'waypost "
+                    f"rotate {request.name} --output {delivery.file}' for a new one."
+                )
     state = await request_access(server, request)
-    if token and is_new:
-        _print_token(request.name, token, server, state)
+    if token and (is_new or delivery.file or delivery.is_token_only):
+        _deliver_token(request.name, token, server, state, delivery)
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
@@ -248,15 +276,17 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
         request.name,
         registry=connection_string_for("", server, state),
     )
-    if is_hidden and not output.is_for_people() and not output.is_json_chosen():
+    if is_hidden and delivery.file is not None:
+        warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
+    elif is_hidden and not output.is_for_people() and not output.is_json_chosen():
         # The output may be going to a file that the user expects to hold a connection string.
         warn(f"Identity {request.name} already exists, so its token is not printed.{more}")
     return exits.OK
 
 
-async def _rotate(server: str, request: AccessRequest, token: str) -> int:
+async def _rotate(server: str, request: AccessRequest, token: str, delivery: _Delivery) -> int:
     state = await request_access(server, request)
-    _print_token(request.name, token, server, state)
+    _deliver_token(request.name, token, server, state, delivery)
     return exits.OK
 
 
@@ -317,16 +347,18 @@ def connection_string_for(token: str, server: str, state: AccessState) -> str:
     return connection_text(token, addresses, state.fingerprint)
 
 
-def _print_token(name: str, token: str, server: str, state: AccessState) -> None:
-    """Print the connection string as a variable assignment, unless ``--json`` was passed.
+def _deliver_token(
+    name: str, token: str, server: str, state: AccessState, delivery: _Delivery
+) -> None:
+    """Output the connection string as a variable assignment, unless ``--json`` was passed.
 
     Pipes and files get the same format as terminals, so the output works as an environment file.
     """
     text = connection_string_for(token, server, state)
-    if output.is_json_chosen():
-        output.print_json({"name": name, "waypost": text})
+    if delivery.is_token_only:
+        deliver(token, delivery.file, {"name": name, "token": token})
     else:
-        echo(f"WAYPOST={text}")
+        deliver(f"WAYPOST={text}", delivery.file, {"name": name, "waypost": text})
 
 
 def _report(words: str, event: str, name: str, **details: object) -> None:

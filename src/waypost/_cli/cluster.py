@@ -5,6 +5,7 @@ Commands that change the membership wait for the change to complete and then pri
 
 import sys
 from contextlib import closing
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -16,6 +17,7 @@ from waypost._cli.client_calls import run
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
 from waypost._cli.options import Word, is_given, json_option, server_option, with_options
 from waypost._cli.recover import recover
+from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._client.extras import require_server
@@ -58,18 +60,23 @@ cluster.add_command(recover)
 
 
 @cluster.command("secret")
-def secret() -> None:
+@output_option
+def secret(file: Path | None) -> None:
     """Generate a secret for a new cluster.
 
     Save the secret to a file and copy the file to each machine.
 
     \b
-        waypost cluster secret > waypost.secret
+        waypost cluster secret --output waypost.secret
         waypost serve --secret-file waypost.secret --name a --cluster a=…,b=…,c=…
 
     Keep the secret private. Anyone who has it can add a node and read or change all data.
     """
-    output.print_line(generate_cluster_secret())
+    if file is not None and file.exists():
+        raise click.UsageError(
+            f"{file} already exists, and a cluster may depend on its secret. Choose another file."
+        )
+    deliver(generate_cluster_secret(), file)
 
 
 @cluster.command("init")
@@ -104,9 +111,10 @@ def init(**options: Any) -> int | None:
 
 @cluster.command("invite")
 @click.argument("name", required=False, default="")
+@output_option
 @server_option
 @json_option
-def invite(name: str, server: str) -> int | None:
+def invite(name: str, file: Path | None, server: str) -> int | None:
     """Create an invite for a new node.
 
     Pass the invite to 'waypost serve --join'. An invite can be used once and expires after an hour.
@@ -122,15 +130,13 @@ def invite(name: str, server: str) -> int | None:
             server, AccessRequest("invite", name, sha256=sha256_of(invite))
         )
         connection_string = connection_string_for(invite, server, state)
-        if output.is_json_chosen():
-            output.print_json({"invite": connection_string})
-        elif output.is_for_people():
+        if file is None and output.is_for_people():
             echo(
                 f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
                 f"--host NODE_ADDRESS --join '{connection_string}'"
             )
         else:
-            echo(connection_string)
+            deliver(connection_string, file, {"invite": connection_string})
 
     return run(send_request(), "create an invite", server)
 

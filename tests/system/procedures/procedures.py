@@ -55,7 +55,8 @@ def has_learner(m: GuideMachines, name: str) -> bool:
 def give_access(m: GuideMachines) -> None:
     allow, _ = commands("Register a service with a token")
     m.wait_for_health()
-    m.service = m.run("b", allow).out.strip()
+    m.run("b", allow)
+    m.service = Path("orders.waypost").read_text().strip()
     m.admin = m.call("a", "allow", "ann", "--admin").out.strip()
     m.register("first")
 
@@ -207,7 +208,7 @@ def back_up_and_restore(m: GuideMachines) -> None:
 @procedure("scripted", "Start a cluster")
 def start_from_script(m: GuideMachines) -> None:
     secret, serve, members, status = commands("Start a cluster")
-    Path("waypost.secret").write_text(m.run("a", secret).out)
+    m.run("a", secret)
     for name in "abc":
         m.serve(name, serve)
     give_access(m)
@@ -238,7 +239,8 @@ def scrape_metrics(m: GuideMachines) -> None:
     allow, ca = commands("Scrape the metrics")
     deployed = (ROOT / "deploy/prometheus.yml").read_text()
     assert blocks("Scrape the metrics", "yaml") == re.sub(r"(?m)^ *#.*\n", "", deployed)
-    token = re.findall("wpt_[^@]*", m.run("a", allow).out)[0]
+    m.run("a", allow)
+    token = Path("waypost.token").read_text().strip()
     Path("waypost-ca.pem").write_text(m.run("a", ca).out)
     scrape = ["curl", "-fsS", "--noproxy", "*", "--cacert", "waypost-ca.pem"]
     access = ["-H", f"Authorization: Bearer {token}", f"https://{m.hosts['b']}:8501/metrics"]

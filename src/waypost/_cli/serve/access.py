@@ -77,8 +77,8 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     if options["members"]:
         raise click.UsageError(
             "The nodes in --cluster need a shared secret to authenticate each other. Create one "
-            "with 'waypost cluster secret > FILE' and add --secret-file FILE on every node, or "
-            f"add --insecure {_INSECURE_EFFECT}."
+            "with 'waypost cluster secret --output FILE' and add --secret-file FILE on every "
+            f"node, or add --insecure {_INSECURE_EFFECT}."
         )
     if options["seeds"]:
         raise click.UsageError(

@@ -1,0 +1,79 @@
+"""Deliver a new token or secret to the user, and warn about files that expose one."""
+
+import contextlib
+import os
+import stat
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from waypost._cli.output import is_json_chosen
+from waypost._cli.terminal import echo, warn
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+def output_option(command: _F) -> _F:
+    """Add the ``--output`` option, which the command receives as ``file``."""
+    return click.option(
+        "--output",
+        "file",
+        type=click.Path(dir_okay=False, readable=False, path_type=Path),
+        callback=_writable,
+        metavar="FILE",
+        help="Write the result to FILE, which only you can read, instead of printing it.",
+    )(command)
+
+
+def _writable(_context: click.Context, _option: click.Parameter, file: Path | None) -> Path | None:
+    """Test the path before the command runs, because a token that is not saved is lost."""
+    if file is None:
+        return None
+    if file.exists() and not file.is_file():
+        raise click.BadParameter(f"{file} is not a regular file. Omit the option to print.")
+    try:
+        tempfile.TemporaryFile(dir=file.parent).close()
+    except OSError as error:
+        error.filename = str(file)
+        raise
+    return file
+
+
+def deliver(line: str, file: Path | None, as_json: object = None) -> None:
+    """Replace ``file`` with a private file that contains a secret line, or print the line.
+
+    With ``--json``, the line is the encoded ``as_json`` instead.
+    """
+    if is_json_chosen():
+        line = msgspec.json.encode(as_json).decode()
+    if file is not None:
+        from waypost._server.pki.private_files import replace_private
+
+        replace_private(file, f"{line}\n".encode())
+        return
+    echo(line)
+    with contextlib.suppress(OSError):  # A replacement of stdout may have no descriptor.
+        if _is_exposed(os.fstat(sys.stdout.fileno())):
+            warn(
+                "The output contains a secret, and its file is readable by all users. Run 'chmod "
+                "600' on the file, and use --output FILE next time."
+            )
+
+
+def warn_if_exposed(*files: Path | None) -> None:
+    """Print a warning for each token file that every local user can read."""
+    for file in filter(None, files):
+        with contextlib.suppress(OSError):  # The file's reader reports a missing file.
+            if _is_exposed(file.stat()):
+                warn(f"The token file {file} is readable by all users. Run 'chmod 600 {file}'.")
+
+
+def _is_exposed(status: os.stat_result) -> bool:
+    # A group is a deliberate way to share a file. On Windows, the mode does not show the readers.
+    mode = status.st_mode
+    return sys.platform != "win32" and stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)

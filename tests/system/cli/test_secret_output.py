@@ -1,0 +1,98 @@
+"""Tests for the commands that write a token or a secret to a file."""
+
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.nodes import secured_config, server_in_thread
+from tests.support.processes import Cli
+from waypost._protocol.identities import validate_token
+from waypost._server.pki.cluster_secret import read_cluster_secret
+
+
+def mode_of(file: Path) -> int:
+    return stat.S_IMODE(file.stat().st_mode)
+
+
+@pytest.fixture
+def admin(cli: Cli) -> Iterator[str]:
+    """Return an admin's connection string."""
+    with server_in_thread(http_port=None) as thread:
+        allowed = cli.run("allow", "ann", "--admin", server=thread.server.native_address)
+        assert cli.run("secure", "--enforce", server=allowed.out).code == 0
+        yield allowed.out
+
+
+def test_tokens_are_saved_privately_and_not_printed(cli: Cli, admin: str) -> None:
+    file = cli.directory / "orders"
+    for command in (("allow", "orders"), ("rotate", "orders", "--old", "0")):
+        file.touch()
+        file.chmod(0o644)
+
+        result = cli.run(*command, "--output", str(file), server=admin)
+
+        assert (result, mode_of(file)) == ((0, "", ""), 0o600)
+        assert cli.run("services", server=f"@{file}").code == 0
+
+
+def test_token_only_omits_the_addresses(cli: Cli, admin: str) -> None:
+    file = cli.directory / "token"
+    cli.run("allow", "orders", "--token-only", "--output", str(file), server=admin)
+
+    validate_token(file.read_text().strip())
+    validate_token(cli.run("rotate", "orders", "--token-only", server=admin).out.strip())
+    validate_token(
+        cli.run("rotate", "orders", "--token-only", "--json", server=admin).json["token"]
+    )
+
+
+def test_repeated_allow_keeps_its_file_and_fails_without_one(cli: Cli, admin: str) -> None:
+    file = cli.directory / "orders"
+    command = "allow", "orders", "--output", str(file)
+    cli.run(*command, server=admin)
+    saved = file.read_text()
+
+    assert (cli.run(*command, server=admin).code, file.read_text()) == (0, saved)
+    file.unlink()
+    lost = cli.run(*command, server=admin)
+    assert (lost.code, "waypost rotate orders --output" in lost.err) == (4, True)
+
+
+def test_unusable_path_is_reported_before_a_token_exists(cli: Cli, admin: str) -> None:
+    file = cli.directory / "missing" / "orders"
+
+    result = cli.run("allow", "orders", "--output", str(file), server=admin)
+
+    assert (result.code != 0, str(file) in result.err) == (True, True)
+    assert len(cli.run("allow", "--list", server=admin).json["identities"]) == 2  # With "dns".
+
+
+def test_cluster_secret_and_invite_are_saved_privately(cli: Cli) -> None:
+    secret, invite, data = (cli.directory / name for name in ("secret", "invite", "data"))
+    assert cli.run("cluster", "secret", "--output", str(secret)) == (0, "", "")
+    saved = read_cluster_secret(secret).text
+
+    assert cli.run("cluster", "secret", "--output", str(secret)).code == 64
+    assert (read_cluster_secret(secret).text, mode_of(secret)) == (saved, 0o600)
+    with server_in_thread(secured_config(data), http_port=None):
+        result = cli.run("cluster", "invite", "--data-dir", str(data), "--output", str(invite))
+    assert result == (0, "", "")
+    assert (invite.read_text()[:4], mode_of(invite)) == ("wpn_", 0o600)
+
+
+@pytest.mark.parametrize(("mode", "is_exposed"), [(0o644, True), (0o640, False)])
+def test_exposed_token_file_causes_warnings(
+    cli: Cli, admin: str, mode: int, is_exposed: bool
+) -> None:
+    file = cli.directory / "agent.token"
+    with file.open("w") as redirected:
+        file.chmod(mode)
+        allowed = cli.spawn("allow", "m", "--agent", "m", server=admin, stdout=redirected)
+    assert ("chmod" in allowed.err) == is_exposed
+
+    options = "--name", "m", "--http-port", "0", "--dns-port", "0"
+    with cli.start("agent", *options, server=f"@{file}") as agent:
+        agent.wait_for_stdout("ready")
+        assert (f"chmod 600 {file}" in agent.stop().err) == is_exposed
