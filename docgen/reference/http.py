@@ -52,7 +52,10 @@ header is one of these:
 - A name under {domains}
 - The machine's host name, or a name in `--advertise` or `--public-name`
 
-In Kubernetes, for example, `waypost.prod.svc` works, but `waypost.prod` needs `--public-name`."""
+In Kubernetes, for example, `waypost.prod.svc` works, but `waypost.prod` needs `--public-name`.
+
+Tenants can control many of these names, so the grants of the identity `local` apply only with
+`localhost`, an IP address, the machine's host name or a configured name."""
 
 
 def page() -> Iterator[str]:

@@ -62,7 +62,7 @@ def _networks(text: str) -> tuple[Network, ...]:
     "--default-token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Use the token or connection string in FILE for local requests that have no token.",
+    help="Use the token or connection string in FILE for loopback requests that have no token.",
 )
 @click.option(
     "--default-token-from",
@@ -72,11 +72,27 @@ def _networks(text: str) -> tuple[Network, ...]:
     help="Also use the default token for clients in these networks, such as a container network.",
 )
 @click.option(
+    "--tokens-from",
+    type=_networks,
+    default="",
+    metavar="CIDR[,CIDR]",
+    help="Also accept the clients' own tokens, without TLS, from these networks of this machine.",
+)
+@click.option(
+    "--check-allow",
+    type=_networks,
+    default="",
+    metavar="CIDR[,CIDR]",
+    help="Let any client's health checks connect to these networks. By default, a client that is "
+    "not on this machine can check only its own address.",
+)
+@click.option(
     "--public-name",
     "public_names",
     multiple=True,
     metavar="NAME",
-    help="Accept HTTP requests for this DNS name. Can be repeated.",
+    help="Accept HTTP requests for this DNS name, and use the default token for them. Can be "
+    "repeated.",
 )
 @click.option(
     "--data-dir",

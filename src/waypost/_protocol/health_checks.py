@@ -99,7 +99,9 @@ The check keeps passing, but the machine's instances are suspect and its lock se
 WHY_MACHINE_DEAD: Final = f"check {ALIVE!r} of node "
 """The start of the reason of an instance that is critical because its agent's session expired."""
 BY_AGENT: Final = "agent:"
-"""The prefix of ``Check.registered_from`` for a check that runs on the agent named after it."""
+"""The prefix of ``Check.registered_from`` for a check that runs on an agent. See ``by_agent``."""
+ORIGIN_HEADER: Final = "waypost-check-origin"
+"""The header in which an agent names the origin of the request that it forwards."""
 
 _PRINTED: Final[re.Pattern[str]] = re.compile(r"[^\x00-\x1f\x7f]+")
 _METHOD: Final = re.compile(r"[A-Z]{1,16}")
@@ -256,6 +258,19 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
             of_node = f" of node {state.node!r}" if state.node else ""
             why = f"check {state.check.id!r}{of_node} is {state.status}{_why_unlisted(state)}"
     return health, why
+
+
+def by_agent(name: NodeName, origin: str) -> str:
+    """Return the ``registered_from`` of a check that a client has registered through an agent."""
+    return f"{BY_AGENT}{name} {origin}"
+
+
+def agent_of(check: Check) -> tuple[NodeName, str]:
+    """Return the arguments of ``by_agent`` for a check, which are empty if a node runs it."""
+    if not check.registered_from.startswith(BY_AGENT):
+        return "", ""
+    name, _, origin = check.registered_from.removeprefix(BY_AGENT).rpartition(" ")
+    return name, origin
 
 
 def is_agent_session(state: CheckState) -> bool:

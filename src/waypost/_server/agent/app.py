@@ -14,6 +14,7 @@ from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import validate_token
 from waypost._server.agent.cache import DNS_OWNER, Cache, Entry
+from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import HOLD_S, ConsulProxy
 from waypost._server.agent.dns import DnsProxy
 from waypost._server.agent.journal import Journal
@@ -24,7 +25,8 @@ from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
-from waypost._server.transport.allowed_addresses import Network
+from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
+from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Invalid, Unauthenticated
 
@@ -46,6 +48,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: Path | None = None
     default_token_file: Path | None = None
     default_token_from: tuple[Network, ...] = ()
+    tokens_from: tuple[Network, ...] = ()
+    check_allow: tuple[Network, ...] = ()
     public_names: tuple[str, ...] = ()
 
 
@@ -60,20 +64,26 @@ class Agent:
         self._config = config
         self._default_token = _read_token(config.default_token_file)
         self._journal = Journal(config.name, config.data_dir)
+        own_names = names_of_this_machine()
+        allowed = AllowedAddresses(list(map(str, config.check_allow)) or None, own_host=config.name)
         self.session = AgentSession(
             config.registry,
             config.name,
             config.advertise,
             self._journal,
             lambda: self._default_token,
+            Dialer(allowed, own_names),
         )
         self._lookups = lookups = Lookups(Cache(config.data_dir), self.session)
         files = Files()
         self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
-        hosts = Hosts([config.name, *config.public_names, *names_of_this_machine()], DOMAINS)
-        self._consul = ConsulProxy(
-            self.session, self._journal, lookups, self._tracker, hosts, config.default_token_from
+        clients = ClientPolicy(
+            Hosts([config.name, *config.public_names, *own_names], DOMAINS),
+            has_default_token=config.default_token_file is not None,
+            default_token_from=config.default_token_from,
+            tokens_from=config.tokens_from,
         )
+        self._consul = ConsulProxy(self.session, self._journal, lookups, self._tracker, clients)
         self._http = HttpServer(self._consul, files, config.host, config.http_port)
         self._dns = DnsProxy(self.session, lookups, self._tracker)
         self._tasks: list[asyncio.Task[None]] = []

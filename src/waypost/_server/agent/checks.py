@@ -9,12 +9,13 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from itertools import islice
+from typing import Final
 
 from msgspec import structs
 
 from waypost._client.rng import random
 from waypost._protocol.commands import ReportCheck
-from waypost._protocol.health_checks import CheckKey, CheckState, CheckStatus, cut_output
+from waypost._protocol.health_checks import CheckKey, CheckState, CheckStatus, agent_of, cut_output
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
@@ -23,14 +24,16 @@ from waypost.model._limits import ITEMS_MAX
 
 log = logging.getLogger("waypost.agent")
 
+_RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
+
 
 class LocalChecks:
     """The checks that this agent runs."""
 
-    def __init__(self, on_change: Callable[[], None]) -> None:
+    def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
         """``on_change`` is called when a check has a new result to report."""
         self._on_change = on_change
-        self._probes = Probes(Dialer())
+        self._probes = Probes(dialer)
         self._running: dict[CheckKey, _RunningCheck] = {}
 
     def update(self, states: Iterable[CheckState]) -> None:
@@ -93,8 +96,8 @@ class _RunningCheck:
             await asyncio.sleep(began_s + delay_s - clock())
 
     async def _probe(self) -> ProbeResult:
-        # The dialer would take ``registered_from`` for a host name, and look it up.
-        check = structs.replace(self.stored.check, registered_from="")
+        _, origin = agent_of(self.stored.check)
+        check = structs.replace(self.stored.check, registered_from=origin)
         try:
             return await self._probes.probe(check)
         except Exception as error:  # The check must not keep its status if this task ends.
@@ -102,5 +105,6 @@ class _RunningCheck:
             return ProbeResult("critical", f"The probe failed: {error}")
 
     def _publish(self, found: ProbeResult) -> None:
-        self.result = found.status, cut_output(found.output)
+        output = found.output + _RUNS_ON_AGENT * found.is_forbidden
+        self.result = found.status, cut_output(output)
         self._on_change()

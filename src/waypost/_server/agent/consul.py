@@ -15,7 +15,6 @@ or an election.
 import asyncio
 import logging
 import math
-import re
 import time
 from collections.abc import Collection
 from functools import partial
@@ -25,25 +24,23 @@ from urllib.parse import unquote, unquote_to_bytes
 import msgspec
 
 from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._protocol.health_checks import ORIGIN_HEADER
 from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.agent import cache
+from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
 from waypost._server.agent.session import AgentSession, has_expired_token, is_outage
-from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
+from waypost._server.agent.tunnels import NotSent, Request
 from waypost._server.api.consul.blocking_queries import JITTER
 from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.request import ClientGone
 from waypost._server.api.http_server.request import Request as HttpRequest
-from waypost._server.api.http_server.requests import check_head, check_origin, read_body, sender_of
+from waypost._server.api.http_server.requests import check_head, check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
-from waypost._server.api.http_server.tokens import query_token, sent_token
 from waypost._server.registry.auth.connections import ConnectionTracker
-from waypost._server.transport.allowed_addresses import Network
-from waypost.errors import Denied, Unavailable, WaypostError
+from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.agent")
 
@@ -53,8 +50,7 @@ RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
 POLL_S: Final = 1.0
 """The same delay for a blocking query that the cache can serve, which may wait for minutes."""
-_TOKEN: Final = re.compile(r"[!-~]*")
-_FORWARDED_HEADERS: Final = (
+_FORWARDED_HEADERS: Final[tuple[str, ...]] = (
     "accept",
     "cache-control",
     "x-consul-namespace",
@@ -90,15 +86,12 @@ class ConsulProxy:
         journal: Journal,
         lookups: Lookups,
         connection_tracker: ConnectionTracker,
-        hosts: Hosts,
-        trusted: Collection[Network],
+        clients: ClientPolicy,
     ) -> None:
-        """Clients on this machine and in the ``trusted`` networks get the default token."""
         self.connection_tracker = connection_tracker
         self._session = session
         self._journal = journal
-        self._hosts = hosts
-        self._trusted = trusted
+        self._clients = clients
         self._lookups = lookups
         self._reads: set[asyncio.Task[BufferedResponse]] = set()
 
@@ -134,14 +127,16 @@ class ConsulProxy:
             )
         query = ConsulQuery(http.query_string, headers)
         method = "GET" if http.method == "HEAD" else http.method
+        forwarded = {name: headers[name] for name in _FORWARDED_HEADERS if name in headers}
         if method != "GET":
             check_origin(headers)
+            forwarded[ORIGIN_HEADER] = check_origin_of(http)
         request = Request(
             method,
             _without(http.head.raw_path + b"?" + http.query_string, (b"token",)),
-            self._token_of(http),
+            self._clients.token_of(http),
             await read_body(http),
-            encode_headers({name: headers[name] for name in _FORWARDED_HEADERS if name in headers}),
+            encode_headers(forwarded),
         )
         if method != "GET":
             response = await self._write(path, request)
@@ -160,24 +155,6 @@ class ConsulProxy:
         if task.cancel() or task.cancelled():
             raise ClientGone
         return task.result()
-
-    def _token_of(self, http: HttpRequest) -> str:
-        """Return the client's token, "" for the default token, or ``NO_TOKEN``."""
-        token = query_token(http.query_string) or sent_token(http.headers)
-        if not _TOKEN.fullmatch(token):
-            raise Denied("The token contains spaces or special characters. Copy it again.")
-        # A web page can invent a token, and an open registry would accept it.
-        self._hosts.check(http.headers)
-        # A proxy, a browser or a health check may act for a client that is not on this machine.
-        sender = sender_of(http.client.address, http.headers)
-        address = read_address(sender)
-        is_trusted = address is not None and (
-            is_loopback(sender)
-            or sender == http.client.own_host
-            or any(address in network for network in self._trusted)
-        )
-        # The ACL routes would return the default token, or end it for the whole machine.
-        return token or ("" if is_trusted and not http.path.startswith("/v1/acl/") else NO_TOKEN)
 
     # Reads
 

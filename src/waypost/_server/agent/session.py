@@ -30,6 +30,7 @@ from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,
     Invalid,
@@ -82,6 +83,7 @@ class AgentSession:
         advertise: str,
         journal: Journal,
         default_token: Callable[[], str],
+        dialer: Dialer,
     ) -> None:
         self.name = name
         self.address = self._advertise = advertise
@@ -100,7 +102,7 @@ class AgentSession:
         self._registry = registry
         self._journal = journal
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
-        self._checks = LocalChecks(self.report_soon)
+        self._checks = LocalChecks(dialer, self.report_soon)
         self._digest = b""
         self._listed = wire.AgentEntries([], {}, [])
         self._listed_mark = 0

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
 from waypost._client.host_names import HostNames, try_each
@@ -53,7 +53,11 @@ class NotDialled(Rejected):
 class Dialer:
     """Opens all of a node's connections to registered addresses."""
 
-    def __init__(self, allowed: AllowedAddresses | None = None) -> None:
+    def __init__(
+        self, allowed: AllowedAddresses | None = None, own_names: Collection[str] = ()
+    ) -> None:
+        """``own_names`` are further lowercase names of this machine that do not depend on DNS."""
+        self._own_names = own_names
         self.allowed = allowed or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True)
         self._counted: Counter[Address | None] = Counter()
@@ -144,7 +148,7 @@ class Dialer:
 
     def names_this_machine(self, host: str) -> bool:
         """Return True if a host refers to this machine regardless of any DNS record."""
-        names = "localhost", socket.gethostname().lower()
+        names = "localhost", socket.gethostname().lower(), *self._own_names
         return is_loopback(host) or host.lower() in names or self.allowed.is_own(host)
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:

@@ -38,17 +38,19 @@ from waypost._protocol.commands import (
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.health_checks import (
     ALIVE,
-    BY_AGENT,
     DIALLED_KINDS,
     MAINTENANCES,
+    ORIGIN_HEADER,
     Check,
     CheckState,
     CheckStatus,
     NodeEntry,
     agent_session,
+    by_agent,
     is_live_agent,
 )
 from waypost._protocol.host_port import join_host_port, split_host_port
+from waypost._protocol.ip import read_address
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.consul.blocking_queries import remaining
 from waypost._server.api.consul.bodies import (
@@ -83,6 +85,7 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.transport.allowed_addresses import ANYWHERE
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
@@ -654,7 +657,10 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
     check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
     if call.agent is not None and check.kind in DIALLED_KINDS:
         call.agent.require_grant()
-        return msgspec.structs.replace(check, registered_from=BY_AGENT + call.agent.name)
+        origin = call.query.headers.get(ORIGIN_HEADER, "")
+        if origin != ANYWHERE:
+            origin = str(read_address(origin) or "")
+        return msgspec.structs.replace(check, registered_from=by_agent(call.agent.name, origin))
     (check,) = call.features.checks.checks_from(call.sender, (check,))
     return check
 

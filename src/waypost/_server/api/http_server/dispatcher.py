@@ -149,7 +149,8 @@ class ApiDispatcher:
                     return info.principal
             client.credentials = None
             info.address, info.is_exposed = client.address, client.is_exposed
-            info.is_relayed = client.agent is not None or not sender_of(client.address, headers)
+            is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
+            info.is_relayed = client.agent is not None or not is_direct
             principal = info.identify(self._token_of(request, api), token_hashes)
             # An operator's token depends on the cluster secret, and not on an identity.
             if type(principal) is Principal and principal.has_token and not info.insecure_reason:

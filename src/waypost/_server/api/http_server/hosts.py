@@ -5,6 +5,9 @@ the registry as same-origin, so the page can read and write freely. Such request
 site's domain in ``Host``. A request is therefore only accepted if its host is an IP address, a name
 that cannot be registered in public DNS, or a configured name.
 
+A private name is not enough where a request gets permissions for its location, because a tenant
+decides where names such as ``NAME.service.consul`` and ``NAME.svc`` point (see ``is_fixed``).
+
 ``X-Forwarded-Host`` is ignored, because any page can set it.
 """
 
@@ -19,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from waypost._client.own_host import routed_address
-from waypost._protocol.ip import is_loopback
+from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 
 log = logging.getLogger("waypost.api.http")
@@ -62,6 +65,17 @@ class Hosts:
         """
         if not self._is_known(host := headers.get("host", "")):
             raise self._refusal(host)
+
+    def is_fixed(self, headers: Mapping[str, str]) -> bool:
+        """Return True if the Host header is absent, localhost, an IP address or a configured name.
+
+        Other names without a dot do not count, because a resolver adds its search domains.
+        """
+        host = headers.get("host", "")
+        name = _bare(host)
+        # No DNS name starts with the bracket of an IPv6 address.
+        is_address = name.startswith("[") or read_address(name) is not None
+        return "," not in host and (is_address or name in ("", "localhost") or name in self._names)
 
     def _is_allowed(self, hosts: str) -> bool:
         return all(

@@ -28,12 +28,12 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import (
     ALIVE,
-    BY_AGENT,
     SESSION_TTL_MS,
     Check,
     CheckState,
     NodeEntry,
     NodeName,
+    agent_of,
     agent_session,
     cut_output,
     is_live_agent,
@@ -185,7 +185,7 @@ class AgentOperations:
         catalog, key = self._node.catalog, (result.service, result.id)
         state = catalog.checks.find(key, result.node, result.check_id)
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
-        return is_here and state is not None and state.check.registered_from == BY_AGENT + name
+        return is_here and state is not None and agent_of(state.check)[0] == name
 
     async def _entries(self, name: NodeName) -> wire.AgentEntries:
         catalog = self._node.catalog
@@ -195,5 +195,5 @@ class AgentOperations:
         return wire.AgentEntries(
             [instance_id for _, instance_id in keys],
             {each.check.id: each.check.ttl_ms * (each.check.kind == "ttl") for each in states},
-            [each for each in states if each.check.registered_from == BY_AGENT + name],
+            [each for each in states if agent_of(each.check)[0] == name],
         )

@@ -25,11 +25,11 @@ from urllib.parse import urlsplit
 from msgspec import structs
 
 from waypost._protocol.health_checks import (
-    BY_AGENT,
     DIALLED_KINDS,
     Check,
     CheckKey,
     NodeName,
+    agent_of,
     agent_session,
 )
 from waypost._protocol.host_port import join_host_port
@@ -71,7 +71,7 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
 def has_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
     """Return True if a check is still on the machine of the agent that registered it."""
     service, instance_id, node, _ = key
-    name = check.registered_from.removeprefix(BY_AGENT)
+    name, _ = agent_of(check)
     is_there = node == name or (service, instance_id) in catalog.nodes.with_id(name, instance_id)
     return is_there and agent_session(catalog.checks.of_node(name)) is not None
 

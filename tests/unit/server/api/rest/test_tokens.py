@@ -92,6 +92,22 @@ async def test_anonymous_grants_depend_on_client_address(
     await server.request("/v1/health/service/orders", 403)
 
 
+async def test_local_identity_needs_a_fixed_host(server: LocalServer) -> None:
+    await server.register("pay", "p-1")
+    await enforce(server)
+    await server.features.identities.handle(AccessRequest("allow", "local", Grants(resolve=("*",))))
+
+    for host, is_local in (
+        ("localhost:8500", True),
+        ("guest.service.consul:8500", False),
+        ("[::1]:8500", True),
+        ("guest.team.svc", False),
+        ("guest", False),
+    ):
+        response = await server.client.get("/v1/health/service/pay", headers={"host": host})
+        assert response.is_success == is_local, host
+
+
 async def test_blocking_query_ends_when_its_token_is_revoked(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     await enforce(server)
