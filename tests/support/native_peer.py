@@ -37,6 +37,9 @@ RESPONSES = {
     wire.CERTIFICATE: {wire.PIECE},
     wire.LOGIN: {wire.PIECE},
     wire.AGENT_REPORT: {wire.PIECE},
+    wire.AGENT_RESULTS: {wire.PIECE},
+    wire.AGENT_ENTRIES: {wire.PIECE},
+    wire.AGENT_ACCOUNT: {wire.PIECE},
     wire.AGENT_DNS: {wire.PIECE},
     wire.PING: {wire.PONG},
 }

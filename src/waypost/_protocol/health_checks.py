@@ -17,6 +17,7 @@ programs through the Consul API.
 import contextlib
 import re
 from collections.abc import Iterable, Sequence
+from hashlib import sha256
 from typing import Final, Literal
 
 import msgspec
@@ -330,6 +331,11 @@ def _why_unlisted(state: CheckState) -> str:
     finding = f" ({found[0]})" if found else ""
     # This text becomes part of the replicated state, so all versions must produce identical text.
     return f": not listed until it answers a call of {protocol}{finding}"
+
+
+def abbreviated(text: str) -> str:
+    """Return a text of at most 64 characters that is equal only for equal texts."""
+    return text if len(text) < 64 else sha256(text.encode(errors="replace")).hexdigest()
 
 
 def cut_output(output: str) -> str:

@@ -87,7 +87,7 @@ EXPIRED: Final = 25
 The body is a service name, and the response is ``Resolved``.
 """
 AGENT_REPORT: Final = 26
-"""The frame kind with which an agent renews its session and reports the results of its checks.
+"""The frame kind with which an agent renews its session. Nothing else uses that connection.
 
 The body is ``AgentReport``, and the response is ``AgentState``.
 """
@@ -119,6 +119,12 @@ OVERDUE: Final = 54
 The body is ``Overdue`` (see ``traffic``). The response is a ``PIECE`` frame with the number of
 recent reports about each instance of the service.
 """
+AGENT_RESULTS: Final = 61
+"""The frame kind with which an agent reports the results of checks (see ``AgentResults``)."""
+AGENT_ENTRIES: Final = 62
+"""The frame kind that requests the ``AgentEntries`` of the machine whose name is the body."""
+AGENT_ACCOUNT: Final = 63
+"""The frame kind that requests the account of a client's token (see ``AgentAccount``)."""
 
 # Frames sent by either side
 PING: Final = 16
@@ -272,25 +278,44 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request that opens or renews the session of an agent."""
+    """A request that opens or renews the session of an agent. No client can affect its size."""
 
     name: NodeName
     address: str
     """The host at which other machines reach the agent's machine."""
-    digest: bytes = b""
-    """The digest in the agent's latest ``AgentState``."""
-    results: list[ReportCheck] = []
-    """The results that differ from the states in the catalog."""
+    is_first: bool = True
+    """True until a report on this connection has succeeded."""
+    has_unsent_failures: bool = False
+    """True if an expired session must stay expired, because the catalog lacks a failed probe."""
+    has_lost_checks: bool = False
+    """True if the agent has long been unable to list its checks or to send their results."""
+
+
+class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A batch of results that differ from the states in the catalog."""
+
+    sender: AgentReport
+    results: list[ReportCheck]
+
+
+class AgentAccount(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request for the name of a token's identity. The response is "" for an unknown token."""
+
+    name: NodeName
+    token_hash: bytes
 
 
 class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The instances and checks that the catalog lists on an agent's machine."""
+    """The instances and checks that the catalog lists on an agent's machine.
+
+    The ids in ``instances`` and ``ttls_ms``, and the outputs in ``probed``, are ``abbreviated``.
+    """
 
     instances: list[InstanceId]
     ttls_ms: dict[str, int]
     """The TTL of every check by id, which is 0 for the other kinds of check."""
-    probed: list[CheckState]
-    """The checks that the agent must run."""
+    probed: dict[str, list[CheckState]]
+    """The checks that the agent must run, by the account of their owner."""
 
 
 class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -298,9 +323,8 @@ class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     session: str
     """An id that changes if the registry may have lost the agent's registrations."""
-    digest: bytes
-    entries: AgentEntries | None
-    """The entries, or None if their digest equals the one in the request."""
+    version: bytes
+    """A value that changes whenever the machine's ``AgentEntries`` may have changed."""
     changes: bytes
     """The summary of the node's changes (see ``change_counters``)."""
 
@@ -907,6 +931,9 @@ decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
 decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
 decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
+decode_agent_results = msgspec.msgpack.Decoder(AgentResults).decode
+decode_agent_account = msgspec.msgpack.Decoder(AgentAccount).decode
+decode_agent_entries = msgspec.msgpack.Decoder(AgentEntries).decode
 decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode
 decode_agent_reply = msgspec.msgpack.Decoder(AgentReply).decode
 decode_agent_query = msgspec.msgpack.Decoder(AgentQuery).decode

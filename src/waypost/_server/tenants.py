@@ -10,7 +10,8 @@ thus take half of a resource, the next a quarter, and so on, and no number of te
 configured. The same rule divides the part of a tenant among its subjects.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
 from waypost._protocol.trust_rules import rule_name_of
@@ -45,6 +46,26 @@ def describe(party: str) -> str:
 def fair_room(free: int, held: int) -> int:
     """Return how many of the ``free`` units a party may take if it already has ``held`` units."""
     return max(0, (free - held + 1) // 2)
+
+
+def in_turns(
+    items: Iterable[_T], account_of: Callable[[_T], str], size_of: Callable[[_T], int] = lambda _: 1
+) -> list[_T]:
+    """Order a list so that its tenants advance at equal rates, and so do the subjects of each.
+
+    The items of one account keep their order.
+    """
+
+    def interleaved(queue: Iterable[_T], party_of: Callable[[_T], str]) -> list[_T]:
+        served = Counter[str]()
+
+        def finish_of(item: _T) -> int:
+            served[party := party_of(item)] += size_of(item)
+            return served[party]
+
+        return sorted(queue, key=finish_of)
+
+    return interleaved(interleaved(items, account_of), lambda item: tenant_of(account_of(item)))
 
 
 class SharedLimit:
@@ -140,6 +161,15 @@ class FairQueue(Generic[_T]):
                     del self._tenants[tenant]
                 return item
         return None
+
+    def remove(self, account: str, item: _T) -> None:
+        """Remove an item that is in the queue."""
+        accounts = self._tenants[tenant := tenant_of(account)]
+        del accounts[account][item]
+        if not accounts[account]:
+            del accounts[account]
+        if not accounts:
+            del self._tenants[tenant]
 
     def clear(self) -> None:
         self._tenants.clear()

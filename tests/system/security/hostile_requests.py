@@ -425,9 +425,17 @@ NATIVE: dict[int, list[object]] = {
     wire.AUDIT: [0],
     wire.ACCESS_LOG: [0],
     wire.AGENT_REPORT: [
-        *(wire.AgentReport(name, HOST, b"", _RESULTS * 300) for name in (NODE, "odd", "odd")),
-        wire.AgentReport("odd-2", "127.1.0.1", HUGE.encode()),
+        *(wire.AgentReport(name, HOST, has_lost_checks=True) for name in (NODE, "odd", "odd")),
         wire.AgentReport(f"odd{TEXT}", TEXT),
+    ],
+    wire.AGENT_RESULTS: [
+        wire.AgentResults(wire.AgentReport(name, HOST), _RESULTS * count)
+        for name in (NODE, "odd")
+        for count in (1, 300)
+    ],
+    wire.AGENT_ENTRIES: [NODE, "odd", HUGE],
+    wire.AGENT_ACCOUNT: [
+        wire.AgentAccount(name, each) for name in (NODE, "odd") for each in (b"", HUGE.encode())
     ],
     wire.AGENT_DNS: [
         wire.AgentQuery(name, query, True)

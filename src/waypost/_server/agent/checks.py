@@ -3,27 +3,51 @@
 The registry lists the checks, so they survive a restart of the agent. The timing and thresholds
 are those of a node (see ``features.checks``). Probes continue during an outage, and the agent
 reports each result until the catalog has the same status.
+
+Each tenant has a share of the probes and of each batch of results, and its own name lookups.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
-from itertools import islice
+import math
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from msgspec import structs
 
 from waypost._client.rng import random
 from waypost._protocol.commands import ReportCheck
-from waypost._protocol.health_checks import CheckKey, CheckState, CheckStatus, agent_of, cut_output
+from waypost._protocol.health_checks import (
+    Check,
+    CheckKey,
+    CheckState,
+    CheckStatus,
+    abbreviated,
+    agent_of,
+    cut_output,
+)
+from waypost._server.agent.slots import Slots
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
-from waypost._server.transport.dialer import Dialer
-from waypost.model._limits import ITEMS_MAX
+from waypost._server.tenants import SharedLimit, in_turns, tenant_of
+from waypost._server.transport.dialer import COUNTED_S, Dialer
 
 log = logging.getLogger("waypost.agent")
 
+PROBES_MAX: Final = 512
+"""The limit on concurrent probes, and on probes per second, which leaves most of a core free."""
+SKIPPED_S: Final = 30.0
+"""How long a check keeps its status without a probe. Three default timeouts fit in this time."""
+BATCH_BYTES: Final = 64 << 10
+"""The size of a batch of results, which takes a node a few milliseconds to store."""
+_RESULT_BYTES: Final = 1_024
+"""The size that a result counts in addition to its text, so that a batch has at most 64."""
+_NO_SLOT: Final = ProbeResult(
+    "critical",
+    "This check's owner has too many probes on the agent. Use longer intervals.",
+    is_busy=True,
+)
 _RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
 
 
@@ -32,41 +56,84 @@ class LocalChecks:
 
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
         """``on_change`` is called when a check has a new result to report."""
+        self._allowed = dialer.allowed
         self._on_change = on_change
-        self._probes = Probes(dialer)
+        self._slots = Slots(SharedLimit(PROBES_MAX))
+        self._probes: dict[str, Probes] = {}
         self._running: dict[CheckKey, _RunningCheck] = {}
 
-    def update(self, states: Iterable[CheckState]) -> None:
-        """Run exactly these checks, and note the results that the catalog has for them."""
+    def update(self, by_account: Mapping[str, list[CheckState]]) -> None:
+        """Run exactly these checks of these accounts, and note the catalog's results for them."""
         before, self._running = self._running, {}
-        for state in states:
-            key = state.service, state.id, state.node, state.check.id
-            if key in before and before[key].stored.check == state.check:
+        earlier, self._probes = self._probes, {}
+        for account, state in ((a, each) for a, states in by_account.items() for each in states):
+            key, tenant = (state.service, state.id, state.node, state.check.id), tenant_of(account)
+            if tenant not in self._probes:
+                self._probes[tenant] = earlier.get(tenant) or Probes(Dialer(self._allowed))
+            old = before.get(key)
+            if old is not None and (old.account, old.stored.check) == (account, state.check):
                 self._running[key] = before.pop(key)
-                self._running[key].stored = state
+                old.stored = state
             else:
-                self._running[key] = _RunningCheck(state, self._probes, self._on_change)
+                self._running[key] = _RunningCheck(
+                    account, state, self._probes[tenant], self._slots, self._on_change
+                )
         for removed in before.values():
             removed.task.cancel()
 
-    def results(self) -> list[ReportCheck]:
-        """Return the results that the catalog lacks, as many as fit in one report."""
-        changed = (
-            ReportCheck(*key, *each.result)
-            for key, each in self._running.items()
-            if each.result is not None and each.result != (each.stored.status, each.stored.output)
+    @property
+    def has_unsent_failures(self) -> bool:
+        """Whether a check has failed, and the catalog has another status."""
+        return any(
+            each.result is not None and each.result[0] not in ("passing", each.stored.status)
+            for each in self._running.values()
         )
-        return list(islice(changed, ITEMS_MAX))
+
+    def results(self) -> list[ReportCheck]:
+        """Return one batch of the results that the catalog lacks."""
+        unsent = [
+            (each.account, ReportCheck(*key, *each.result))
+            for key, each in self._running.items()
+            if each.result is not None and each.listed != (each.stored.status, each.stored.output)
+        ]
+        batch, size = list[ReportCheck](), 0
+        for _, result in in_turns(unsent, lambda each: each[0], lambda each: _size_of(each[1])):
+            batch.append(result)
+            if (size := size + _size_of(result)) >= BATCH_BYTES:
+                break
+        return batch
+
+    def confirm(self, results: Iterable[ReportCheck]) -> None:
+        """Record that the registry has stored some results."""
+        for each in results:
+            if running := self._running.get((each.service, each.id, each.node, each.check_id)):
+                output = abbreviated(each.output)
+                running.stored = structs.replace(running.stored, status=each.status, output=output)
+
+
+def _size_of(result: ReportCheck) -> int:
+    return _RESULT_BYTES + len(result.service) + len(result.check_id) + len(result.output)
 
 
 class _RunningCheck:
     """The task that probes one check."""
 
-    def __init__(self, stored: CheckState, probes: Probes, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        account: str,
+        stored: CheckState,
+        probes: Probes,
+        slots: Slots,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.account = account
         self.stored = stored
         self.result: tuple[CheckStatus, str] | None = None
         """The status and output to report, or None before the first result."""
+        self.listed: tuple[CheckStatus, str] | None = None
+        """The result as a listing would show it."""
         self._probes = probes
+        self._slots = slots
         self._on_change = on_change
         self.task = asyncio.get_running_loop().create_task(self._run())
 
@@ -74,14 +141,17 @@ class _RunningCheck:
         check, clock = self.stored.check, asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
-        is_first, streak = True, 0
+        is_first, streak, skipped_s = True, 0, math.inf
         await asyncio.sleep(random() * SOON_S)
         while True:
             began_s, delay_s = clock(), next_s(check, random())
             found = await self._probe()
             status = self.stored.status if self.result is None else self.result[0]
+            skipped_s = min(skipped_s, began_s) if found.is_busy else math.inf
             if found.is_busy:
-                log.warning("The check %r was skipped. %s", check.id, found.output)
+                if clock() - skipped_s >= SKIPPED_S:
+                    self._publish(found)
+                    is_first = True
             elif is_first and found.status == "critical" and clock() < appears_by_s:
                 if status == "critical" and self.result is None:
                     self._publish(found)
@@ -99,12 +169,26 @@ class _RunningCheck:
         _, origin = agent_of(self.stored.check)
         check = structs.replace(self.stored.check, registered_from=origin)
         try:
-            return await self._probes.probe(check)
+            return await self._probe_in_slot(check)
         except Exception as error:  # The check must not keep its status if this task ends.
             log.exception("The probe for check %r failed unexpectedly.", check.id)
             return ProbeResult("critical", f"The probe failed: {error}")
 
+    async def _probe_in_slot(self, check: Check) -> ProbeResult:
+        try:
+            async with asyncio.timeout(SKIPPED_S):
+                await self._slots.take(self.account)
+        except TimeoutError:
+            return _NO_SLOT
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + COUNTED_S
+        try:
+            return await self._probes.probe(check)
+        finally:
+            loop.call_at(until_s, self._slots.release, self.account)
+
     def _publish(self, found: ProbeResult) -> None:
         output = found.output + _RUNS_ON_AGENT * found.is_forbidden
         self.result = found.status, cut_output(output)
+        self.listed = found.status, abbreviated(self.result[1])
         self._on_change()

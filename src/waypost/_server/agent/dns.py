@@ -1,4 +1,4 @@
-"""Serve DNS by forwarding each query to a node over the agent's native connection.
+"""Serve DNS by forwarding each query to a node over a native connection.
 
 The node answers as it would on its own DNS port. If it does not answer in time, the agent builds
 a reply from its copy of the latest answer, which RFC 8767 calls serving stale data. For an external
@@ -55,6 +55,7 @@ class DnsProxy:
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
         self._session = session
+        self._link = session.new_link()
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
         self._lookups = lookups
@@ -155,7 +156,7 @@ class DnsProxy:
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster, is_current = connection.welcome.cluster, session.has_current_node
         request = wire.encode(wire.AgentQuery(session.name, data, over_tcp, digest))
-        response = wire.decode_agent_reply(await connection.request(wire.AGENT_DNS, request))
+        response = wire.decode_agent_reply(await self._link.request(wire.AGENT_DNS, request))
         code = response.reply[3] & 0xF
         if code == SERVFAIL:
             return None

@@ -19,6 +19,7 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
+from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.tunnels import Request
 from waypost._server.api.consul.agent import NODE_MAINTENANCE
@@ -88,7 +89,8 @@ class Entry(msgspec.Struct):
 
     def has_expired(self, listed: AgentEntries) -> bool:
         """Return True if this status is older than its check's TTL, or the check is not listed."""
-        return time.monotonic() - self.arrived_s >= listed.ttls_ms.get(self.id, 0) / 1000
+        ttl_ms = listed.ttls_ms.get(abbreviated(self.id), 0)
+        return time.monotonic() - self.arrived_s >= ttl_ms / 1000
 
 
 class _Saved(msgspec.Struct):
@@ -252,11 +254,13 @@ class Journal:
 
         def is_listed(entry: Entry) -> bool:
             if entry.kind == "check":
-                return entry.id in listed.ttls_ms
+                return abbreviated(entry.id) in listed.ttls_ms
             if entry.kind == "maintenance":
                 # An operator's maintenance has no check. It is stored as an override instead.
-                return (MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE) in listed.ttls_ms
-            return not instances.isdisjoint((entry.id, qualified_id(entry.id, self._name)))
+                check_id = MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE
+                return abbreviated(check_id) in listed.ttls_ms
+            ids = entry.id, qualified_id(entry.id, self._name)
+            return not instances.isdisjoint(map(abbreviated, ids))
 
         if session != self._session:
             self._session, self._is_saved = session, False

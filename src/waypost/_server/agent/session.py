@@ -6,6 +6,9 @@ states:
 - *Disconnected*: no node responds or the login fails, so reads come from the cache.
 - *Connected*: a node responds and serves reads, but it may have no quorum.
 - *In sync*: the session is open and the registry has all registrations.
+
+The channel's connection carries only the reports, which have a fixed size. All work for clients has
+other tasks and other connections to the same node, so no client can make the session expire.
 """
 
 import asyncio
@@ -16,10 +19,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import structs
+
 from waypost._client.channel import Channel
-from waypost._client.connection import Connection
+from waypost._client.connection import Connection, open_connection
 from waypost._client.login import UnreadableJwt
-from waypost._client.options import ConnectOptions
+from waypost._client.options import CONNECT_TIMEOUT_S, ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.health_checks import SESSION_TTL_MS
@@ -27,6 +32,7 @@ from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Entry, Journal
+from waypost._server.agent.link import Link
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -48,7 +54,16 @@ REPORT_S: Final = 1.0
 REPORT_TIMEOUT_S: Final = 2.0
 """The timeout for a report, after which the session's TTL leaves time for another one."""
 BATCH_S: Final = 0.02
-"""The minimum time between reports, so that simultaneous changes share one."""
+"""The minimum time between reports or batches of results, so that changes can share one."""
+RETURN_S: Final = 2.0
+"""How long unsent results may keep a session expired. Sending a few batches takes less time."""
+LISTED_BYTES_PER_S: Final = 4 << 20
+"""The limit on listings, so that checks that change constantly cost a node little."""
+LOST_CHECKS_S: Final = 30.0
+"""How long results or listings may fail while the session is open, before the checks fail too.
+
+The agent tries another node after a third of this time.
+"""
 ATTEMPTS_MAX: Final = 5
 """The maximum number of attempts for a pending request that fails with status 500.
 
@@ -102,11 +117,24 @@ class AgentSession:
         self._registry = registry
         self._journal = journal
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
-        self._checks = LocalChecks(dialer, self.report_soon)
-        self._digest = b""
-        self._listed = wire.AgentEntries([], {}, [])
+        self._links: list[Link] = []
+        self._are_results_due = asyncio.Event()
+        self._checks = LocalChecks(dialer, self._are_results_due.set)
+        self._state: wire.AgentState | None = None
+        """The response to the latest report on this connection."""
+        self._state_mark = 0
+        """The journal's position when that report was sent."""
+        self._is_state_new = asyncio.Event()
+        self._is_open = False
+        """Whether the latest report has succeeded."""
+        self._returns_s = 0.0
+        """The time until which unsent failures keep the session expired."""
+        self._failing_s: dict[int, float] = {}
+        """The time since which each kind of request about checks has been failing."""
+        self._listed_version = b""
+        self._listed = wire.AgentEntries([], {}, {})
         self._listed_mark = 0
-        """The journal's position when ``_listed`` was last requested."""
+        """The journal's position when ``_listed`` was last known to be current."""
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
         self._replaying: asyncio.Task[None] | None = None
@@ -135,7 +163,7 @@ class AgentSession:
     @property
     def has_current_node(self) -> bool:
         """Whether the node has all earlier writes, as its response to the first report shows."""
-        return bool(self._digest or self.refusal)
+        return bool(self._state or self.refusal)
 
     @property
     def outage_s(self) -> float:
@@ -162,6 +190,16 @@ class AgentSession:
             raise NotSent(self._why)
         return await self.tunnels.send(request, request.token or self.default_token())
 
+    def new_link(self) -> Link:
+        """Return another connection to the current node, which follows a failover."""
+        self._links.append(Link(self._connect_again))
+        return self._links[-1]
+
+    async def _connect_again(self) -> Connection:
+        if (connection := self.connection) is None:
+            raise NotSent(self._why)
+        return await open_connection(connection.address, CONNECT_TIMEOUT_S, self._channel.identity)
+
     def lose_sync(self, why: str) -> None:
         """Record that the registry may miss some changes, until the next report succeeds."""
         if self.is_in_sync:
@@ -172,7 +210,8 @@ class AgentSession:
 
     def connected(self, connection: Connection) -> None:
         self._close_tunnels()
-        self._digest, self.refusal = b"", None
+        self._state, self._is_open, self.refusal = None, False, None
+        self._returns_s = time.monotonic() + RETURN_S
         connection.lease_ms = SESSION_TTL_MS
         self.address = self._advertise or connection.local_host
         if is_loopback(self.address) and not self._advertise:
@@ -188,6 +227,7 @@ class AgentSession:
         with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
             self._registry = self._registry.present()
         self.tunnels = Tunnels(connection.address, self._registry.fingerprint, self._hello)
+        self._are_results_due.set()
         self._notify()
 
     def _hello(self) -> wire.AgentTunnel:
@@ -198,6 +238,8 @@ class AgentSession:
         if self.tunnels is not None:
             self.tunnels.close()
         self.tunnels = None
+        for link in self._links:
+            link.close()
 
     def _notify(self) -> None:
         self._changed.set()
@@ -209,29 +251,38 @@ class AgentSession:
         """Connect and send reports until the task is canceled."""
         self._channel.hurry(round(REPORT_S * 1000))
         self._channel.open(self)
-        logged = self._why  # It is normal that the first connection takes a moment.
+        loops = self._keep_reporting(), self._keep_sending_results(), self._keep_reconciling()
+        tasks = list(map(asyncio.create_task, loops))
         try:
-            while True:
-                self._is_report_due.clear()
-                next_s = time.monotonic() + REPORT_S
-                if why := await self._try_report():
-                    self.lose_sync(why)
-                    self._notify()
-                    if why != logged:
-                        log.warning("%s", why)
-                elif logged:
-                    log.info("The session of %s is open.", self.name)
-                logged = why
-                await asyncio.sleep(BATCH_S)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(next_s - time.monotonic()):
-                        await self._is_report_due.wait()
+            await asyncio.gather(*tasks)
         finally:
-            if self._replaying is not None:
-                self._replaying.cancel()
-            self._checks.update(())
+            tasks += filter(None, [self._replaying])
+            for task in tasks:
+                task.cancel()
+            self._checks.update({})
             self._close_tunnels()
             await self._channel.close()
+            await asyncio.wait(tasks)
+
+    async def _keep_reporting(self) -> None:
+        logged = self._why  # It is normal that the first connection takes a moment.
+        while True:
+            self._is_report_due.clear()
+            next_s = time.monotonic() + REPORT_S
+            if why := await self._try_report():
+                self._is_open = False
+                self._failing_s.clear()
+                self.lose_sync(why)
+                self._notify()
+                if why != logged:
+                    log.warning("%s", why)
+            elif logged:
+                log.info("The session of %s is open.", self.name)
+            logged = why
+            await asyncio.sleep(BATCH_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(next_s - time.monotonic()):
+                    await self._is_report_due.wait()
 
     async def _try_report(self) -> str:
         """Send a report. Return the reason why it failed, or "" if it succeeded."""
@@ -247,6 +298,7 @@ class AgentSession:
                 await self._report(connection)
         except TimeoutError:
             why = f"The node at {connection.address} did not confirm the agent's session in time."
+            self._returns_s = time.monotonic() + RETURN_S
         except (Denied, Invalid, Rejected, Unauthenticated) as error:
             self.refusal, why = _unless_expired(error), error.message
         except WaypostError as error:
@@ -259,23 +311,82 @@ class AgentSession:
                 self._open_tunnels(connection)
         return why
 
+    def _sender(self) -> wire.AgentReport:
+        return wire.AgentReport(self.name, self.address)
+
     async def _report(self, connection: Connection) -> None:
-        mark = self._journal.mark()
-        report = wire.AgentReport(self.name, self.address, self._digest, self._checks.results())
+        mark, now_s = self._journal.mark(), time.monotonic()
+        failing_s = now_s - min(self._failing_s.values(), default=now_s)
+        if failing_s > LOST_CHECKS_S / 3:
+            self._channel.leave()
+        report = structs.replace(
+            self._sender(),
+            is_first=self._state is None,
+            has_unsent_failures=now_s < self._returns_s and self._checks.has_unsent_failures,
+            has_lost_checks=failing_s > LOST_CHECKS_S,
+        )
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
-        state = wire.decode_agent_state(body)
-        self._digest, self._listed_mark, self.refusal = state.digest, mark, None
-        self.changes = state.changes
-        if state.entries is not None:
-            self._listed = state.entries
-            self._checks.update(state.entries.probed)
-            if self._checks.results():  # A restored registry can have outdated results.
-                self.report_soon()
-        self._journal.reconcile(state.session, self._listed, mark)
-        if self._replaying is None or self._replaying.done():
-            self._replaying = asyncio.get_running_loop().create_task(self._replay())
+        self._state, self._state_mark, self.refusal = wire.decode_agent_state(body), mark, None
+        self.changes, self._is_open = self._state.changes, True
+        self._is_state_new.set()
+
+    # Checks
+
+    async def _about_checks(self, link: Link, kind: int, request: object) -> bytes | None:
+        """Send a request about the checks. Return the response, or None after a failure."""
+        began_s, is_failing = time.monotonic(), kind in self._failing_s
+        self._failing_s.setdefault(kind, began_s)
+        try:
+            body = await link.request(kind, wire.encode(request))
+        except WaypostError as error:
+            if self._is_open and not is_failing:
+                self._why = f"The agent cannot update its checks. {error.message}"
+                log.warning("%s", self._why)
+            return None
+        self._failing_s.pop(kind, None)
+        return body
+
+    async def _keep_sending_results(self) -> None:
+        link = self.new_link()
+        while True:
+            await self._are_results_due.wait()
+            self._are_results_due.clear()
+            while self.tunnels is not None and (results := self._checks.results()):
+                batch = wire.AgentResults(self._sender(), results)
+                if await self._about_checks(link, wire.AGENT_RESULTS, batch) is None:
+                    await asyncio.sleep(REPORT_S)
+                    continue
+                self._checks.confirm(results)
+                if not self._is_open:
+                    self.report_soon()
+                await asyncio.sleep(BATCH_S)
+            self._failing_s.pop(wire.AGENT_RESULTS, None)
+
+    async def _keep_reconciling(self) -> None:
+        """After each report, list the machine's entries if they have changed, and compare them."""
+        link = self.new_link()
+        while True:
+            await self._is_state_new.wait()
+            self._is_state_new.clear()
+            state, mark, connection, body = self._state, self._state_mark, self.connection, None
+            if state is None:
+                continue
+            if state.version != self._listed_version:
+                body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
+                if body is None or connection is not self.connection:
+                    continue
+                self._listed, self._listed_version = wire.decode_agent_entries(body), state.version
+                self._checks.update(self._listed.probed)
+                self._are_results_due.set()  # A restored registry can have outdated results.
+            self._listed_mark = mark
+            self._journal.reconcile(state.session, self._listed, mark)
+            if self._replaying is None or self._replaying.done():
+                self._replaying = asyncio.get_running_loop().create_task(self._replay())
+            await asyncio.sleep(len(body or b"") / LISTED_BYTES_PER_S)
+
+    # Registrations
 
     async def _replay(self) -> None:
         """Send the pending requests in order, and enter the state "in sync" if none is left."""
@@ -285,7 +396,7 @@ class AgentSession:
                 break
             self.report_soon()
         else:
-            if not self.is_in_sync and self.tunnels is not None:
+            if not self.is_in_sync and self._is_open and self.tunnels is not None:
                 self.is_in_sync, self.synced_s = True, time.monotonic()
                 self._notify()
         try:

@@ -437,6 +437,9 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.LOAD: _may_change,
     # These requests name an agent's machine instead of a service.
     wire.AGENT_REPORT: _may_run_agent,
+    wire.AGENT_RESULTS: _may_run_agent,
+    wire.AGENT_ENTRIES: _may_run_agent,
+    wire.AGENT_ACCOUNT: _may_run_agent,
     wire.AGENT_DNS: _may_run_agent,
     wire.AGENT_TUNNEL: _may_run_agent,
     wire.AUDIT: _is_viewer,

@@ -122,8 +122,8 @@ async def test_agent_cannot_report_the_checks_of_others(
     connection = await open_connection(registry.addresses[0], 10, ClientOrigin(registry))
 
     results = [ReportCheck("web", "web@m1", "", f"service:web:{n}", "passing") for n in (1, 2)]
-    report = wire.AgentReport("m2", "127.0.0.2", results=results)
-    await connection.request(wire.AGENT_REPORT, wire.encode(report))
+    report = wire.AgentResults(wire.AgentReport("m2", "127.0.0.2"), results)
+    await connection.request(wire.AGENT_RESULTS, wire.encode(report))
     connection.abort("done")
 
     assert {each.status for each in node.node.catalog.checks.own(("web", "web@m1"))} == {"critical"}

@@ -110,7 +110,7 @@ async def test_single_provider_of_each_api_outlives_its_token(
         await peer.register("agent", "a", node="m1")
         await peer.receive(
             wire.PIECE,
-            peer.request(wire.AGENT_REPORT, wire.AgentReport("m1", "127.1.0.9", b"", [])),
+            peer.request(wire.AGENT_REPORT, wire.AgentReport("m1", "127.1.0.9")),
         )
         await put("/v1/agent/service/register", json={"Name": "consul", "Check": check})
         await put(

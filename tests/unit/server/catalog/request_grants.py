@@ -14,6 +14,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},
     wire.LOAD: {"register orders", "operate orders"},
+    **{k: {"agent orders"} for k in (wire.AGENT_RESULTS, wire.AGENT_ENTRIES, wire.AGENT_ACCOUNT)},
     **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
     wire.CLUSTER: set(),
     wire.BACKUP: set(),

@@ -41,7 +41,9 @@ _RECORD_BYTES: Final = 16 << 10
 Buffered frames are flushed when they reach this size, because a larger write would not be more
 efficient.
 """
-_URGENT_KINDS: Final = frozenset((wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG))
+_URGENT_KINDS: Final = frozenset(
+    (wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG, wire.AGENT_REPORT)
+)
 """The frames that a provider needs to stay registered. They do not wait behind reads."""
 
 

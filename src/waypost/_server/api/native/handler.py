@@ -23,7 +23,7 @@ from waypost._protocol import wire
 from waypost._protocol.certificates import client_certificate, requested_key
 from waypost._protocol.commands import Command, Deregister, Detach, Origin, Outcome, encode_part
 from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check
+from waypost._protocol.health_checks import Check, validate_node_name
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.traffic import REPORT_BYTES_MAX, Overdue, decode_overdue, decode_report
@@ -73,6 +73,8 @@ TASKS_MAX: Final = 256
 
 Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
 """
+_URGENT_TASKS_MAX: Final = 4
+"""The urgent requests that count only toward the limit on connections. An agent sends one."""
 _TASK_BYTES: Final = 1_024
 """The approximate memory that a waiting task uses."""
 _TAG_BYTES: Final = 64
@@ -91,6 +93,13 @@ _ADMIN_ACTIONS: Final = {
     wire.ACCESS_LOG: "read the access log",
 }
 """A description of each admin-only request, for use in "permission denied" messages."""
+_AGENT_REQUESTS: Final = (
+    wire.AGENT_REPORT,
+    wire.AGENT_RESULTS,
+    wire.AGENT_ENTRIES,
+    wire.AGENT_ACCOUNT,
+    wire.AGENT_DNS,
+)
 _PER_SERVICE_REQUESTS: Final = (
     wire.WATCH,
     wire.EXPIRED,
@@ -100,8 +109,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.LOAD,
     wire.TRAFFIC,
     wire.OVERDUE,
-    wire.AGENT_REPORT,
-    wire.AGENT_DNS,
+    *_AGENT_REQUESTS,
 )
 """The request kinds whose permission check depends on the name of a service or a machine.
 
@@ -329,7 +337,7 @@ class RequestHandler:
                 self._traffic(frame_id, body)
             case wire.OVERDUE:
                 self._overdue(frame_id, decode_overdue(body))
-            case wire.AGENT_REPORT | wire.AGENT_DNS:
+            case _ if kind in _AGENT_REQUESTS:
                 self._for_agent(kind, frame_id, body)
             case _:
                 self._request_about_cluster(kind, frame_id, body)
@@ -371,9 +379,23 @@ class RequestHandler:
         self._respond_later(frame_id, wire.CHECKED, lambda: checked_of(self._reads, service))
 
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
+        agents = self._features.agents
         if kind == wire.AGENT_REPORT:
-            report, agents = _bounded(wire.decode_agent_report(body)), self._features.agents
-            self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
+            report = _bounded(wire.decode_agent_report(body))
+            self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), is_urgent=True)
+        elif kind == wire.AGENT_RESULTS:
+            batch = _bounded(wire.decode_agent_results(body))
+            self._respond_later(frame_id, wire.PIECE, lambda: agents.store(batch), len(body))
+        elif kind == wire.AGENT_ENTRIES:
+            name = wire.decode_text(body)
+            validate_node_name(name)
+            listing = self._respond_later(frame_id, wire.PIECE, lambda: agents.entries(name))
+            self._connection.wait_for(listing)
+        elif kind == wire.AGENT_ACCOUNT:
+            request = _bounded(wire.decode_agent_account(body))
+            self._require(kind, RUN_AGENT, request.name)
+            account = self._node.catalog.identities.by_token_hash.get(request.token_hash, "")
+            self._connection.send(wire.PIECE, frame_id, wire.encode(account))
         else:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
@@ -632,21 +654,28 @@ class RequestHandler:
         kind: int,
         work: Callable[[], Coroutine[Any, Any, object]],
         size: int = STRING_CHARS_MAX,
+        *,
+        is_urgent: bool = False,
     ) -> "asyncio.Task[None]":
-        """Respond from a task. ``size`` is the memory that the request holds until then."""
+        """Respond from a task. ``size`` is the memory that the request holds until then.
+
+        An urgent request does not wait behind reads, or for room in its identity's limits.
+        """
         if len(self._tasks) >= TASKS_MAX:
             raise Overloaded(
                 f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
                 "some of them to finish."
             )
         client_info, size = self._connection.client_info, _TASK_BYTES + size
+        if is_urgent and len(self._tasks) < _URGENT_TASKS_MAX:
+            size = 0
         client_info.hold_more(WATCHED, size)
 
         async def run() -> None:
             PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
             try:
-                await pause(Priority.INPUT)
+                await pause(Priority.URGENT if is_urgent else Priority.INPUT)
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)

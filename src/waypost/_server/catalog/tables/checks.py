@@ -51,6 +51,7 @@ class CheckTable:
         "nodes",
         "revision",
         "revisions",
+        "versions",
     )
 
     def __init__(self) -> None:
@@ -65,6 +66,11 @@ class CheckTable:
         """The instances and nodes whose checks have changed, or None if tracking is disabled.
 
         Assign an empty dict to enable tracking.
+        """
+        self.versions: dict[NodeName, bytes] = {}
+        """Values that a reader attaches to nodes with checks, and that are not replicated.
+
+        A change to a node's checks, its instances or their checks removes the node's value.
         """
         self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
         """A derived index from (node, check id) to the instances that have such a check."""
@@ -132,12 +138,14 @@ class CheckTable:
             self.changed[key] = None
         before = self.instances.get(key)
         if before is not None:
+            self.versions.pop(before.node, None)
             self.count -= len(before.checks)
             for place in _places(before):
                 del self._owners[place][key]
                 if not self._owners[place]:
                     del self._owners[place]
         if checked is not None:
+            self.versions.pop(checked.node, None)
             self.instances[key] = checked
             self.count += len(checked.checks)
             for place in _places(checked):
@@ -149,6 +157,7 @@ class CheckTable:
         """Replace a node's checks. The caller must then update each instance on the node."""
         if self.changed is not None:
             self.changed[node] = None
+        self.versions.pop(node, None)
         self.count += len(states) - len(self.of_node(node))
         if states:
             self.nodes[node] = states

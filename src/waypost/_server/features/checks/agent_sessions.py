@@ -4,11 +4,13 @@ A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it th
 nothing to the log. When it expires, the machine's instances become critical and its lock sessions
 end, as for any other node check. If many agents are silent, the instances only become suspect (see
 ``ttl_checks``).
+
+A report, which renews the session, costs the same whatever runs on the machine, and uses none of
+the limits that results, listings and DNS queries count toward.
 """
 
 import secrets
 from collections.abc import Iterable
-from hashlib import blake2b
 from typing import Final
 
 import msgspec
@@ -33,6 +35,7 @@ from waypost._protocol.health_checks import (
     CheckState,
     NodeEntry,
     NodeName,
+    abbreviated,
     agent_of,
     agent_session,
     cut_output,
@@ -40,18 +43,26 @@ from waypost._protocol.health_checks import (
     validate_node,
 )
 from waypost._server.catalog.state import Applied
+from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require_request
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
-from waypost.errors import Rejected
+from waypost._server.tenants import in_turns
+from waypost.errors import Rejected, Unavailable
 from waypost.model import Revision, ServiceName
+from waypost.model._limits import ITEMS_MAX
 
 REMOVE_AFTER_MS: Final = 72 * 3_600_000
 """How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
+PROBED_BYTES_MAX: Final = 4 << 20
+"""The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame."""
 RUN_AGENT: Final = "run the agent of"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
+_LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
+_NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
+_VERSION_BYTES: Final = 8
 _REVOKING: Final = (AddCredential, DropTrustRule, PutIdentity, RevokeIdentity, SetAccess)
 """The commands that can end a token's access to data that an agent has cached."""
 
@@ -104,34 +115,39 @@ class AgentOperations:
             self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
     async def report(self, report: wire.AgentReport) -> wire.AgentState:
-        """Store an agent's results, renew its session, and return the entries of its machine."""
+        """Open or renew an agent's session."""
         node = self._node
-        if not report.digest:
-            # The agent forgets the registrations that the response omits, and deletes its cache if
-            # it is denied, so do not lag behind.
+        if report.is_first:
+            # The agent forgets the registrations that a listing omits, and deletes its cache if it
+            # is denied, so do not lag behind.
             await node.barrier()
         require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
         validate_node(NodeEntry(report.name, report.address))
         session = self._require_free_name(report)
-        is_alive = is_live_agent(session)
-        if not is_alive:  # A machine that returns must not show its old results as current.
-            await self._store_results(report)
+        if report.has_unsent_failures and not is_live_agent(session):
+            # A machine that returns must not show its old results as current.
+            raise Unavailable("The agent is sending the results of its checks to the registry.")
         entry = node.catalog.nodes.entries.get(report.name)
         if session is None or entry is None or entry.address != report.address:
             await self._open_session(report, entry or NodeEntry(report.name))
         else:
-            await self._checks.report("", "", ALIVE, "passing", _ALIVE_OUTPUT, node=report.name)
-        if is_alive:
-            await self._store_results(report)
+            await self._renew_session(report.name)
+        if report.has_lost_checks:
+            await self._fail(_probed(report.name, await self._states(report.name)), _LOST_OUTPUT)
         entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
-        entries = await self._entries(report.name)
-        digest = blake2b(wire.encode(entries), digest_size=16).digest()
-        return wire.AgentState(
-            f"{node.cluster}:{entry.revision}",
-            digest,
-            None if digest == report.digest else entries,
-            self._summarize_changes(),
-        )
+        checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
+        if checks.of_node(report.name):
+            version = checks.versions.setdefault(report.name, version)
+        session_id = f"{node.cluster}:{entry.revision}"
+        return wire.AgentState(session_id, version, self._summarize_changes())
+
+    async def _renew_session(self, name: NodeName) -> None:
+        # Reviving a session is a write, and the results may have used up the agent's write rate.
+        before = PRINCIPAL.set(None)
+        try:
+            await self._checks.report("", "", ALIVE, "passing", _ALIVE_OUTPUT, node=name)
+        finally:
+            PRINCIPAL.reset(before)
 
     def _require_free_name(self, report: wire.AgentReport) -> CheckState | None:
         """Return the agent's session, or None if it has none. Reject the name of a live agent."""
@@ -162,15 +178,17 @@ class AgentOperations:
         for outcome in done.outcomes:
             unwrap(outcome)
 
-    async def _store_results(self, report: wire.AgentReport) -> None:
+    async def store(self, batch: wire.AgentResults) -> None:
         """Commit the results of the checks that run on this agent, and ignore all others.
 
         The agent has no grant for the services, so the registry writes the results itself.
         """
+        require_request(wire.AGENT_RESULTS, RUN_AGENT, batch.sender.name)
+        self._require_free_name(batch.sender)
         commands: list[Command] = [
             msgspec.structs.replace(result, output=cut_output(result.output))
-            for result in report.results
-            if self._runs_on(report.name, result)
+            for result in batch.results
+            if self._runs_on(batch.sender.name, result)
         ]
         if not commands:
             return
@@ -187,13 +205,52 @@ class AgentOperations:
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
         return is_here and state is not None and agent_of(state.check)[0] == name
 
-    async def _entries(self, name: NodeName) -> wire.AgentEntries:
+    async def entries(self, name: NodeName) -> wire.AgentEntries:
+        """List a machine's entries, and fail the checks that exceed their owner's share."""
+        require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
+        keys, ttls_ms = list(self._node.catalog.nodes.each_on(name)), dict[str, int]()
+        states = await self._states(name)
+        async for state in cooperatively(states):
+            # Tenants can use the same id, and must not shorten each other's TTL.
+            check_id, ttl_ms = abbreviated(state.check.id), state.check.ttl_ms
+            ttls_ms[check_id] = max(ttls_ms.get(check_id, 0), ttl_ms * (state.check.kind == "ttl"))
+        sized = [
+            (self._owner_of(each), len(wire.encode((each.service, each.id, each.check))), each)
+            async for each in cooperatively(_probed(name, states))
+        ]
+        sized = in_turns(sized, lambda each: each[0], lambda each: each[1])
+        probed, unprobed, left = dict[str, list[CheckState]](), list[CheckState](), PROBED_BYTES_MAX
+        async for owner, size, state in cooperatively(sized):
+            if (left := left - size) < 0:
+                unprobed.append(state)
+            else:
+                short = msgspec.structs.replace(state, output=abbreviated(state.output))
+                probed.setdefault(owner, []).append(short)
+        await self._fail(unprobed, _NO_ROOM_OUTPUT)
+        return wire.AgentEntries([abbreviated(each) for _, each in keys], ttls_ms, probed)
+
+    async def _states(self, name: NodeName) -> list[CheckState]:
         catalog = self._node.catalog
-        keys, states = list(catalog.nodes.each_on(name)), list(catalog.checks.of_node(name))
-        async for key in cooperatively(keys):
+        states = list(catalog.checks.of_node(name))
+        async for key in cooperatively(list(catalog.nodes.each_on(name))):
             states += catalog.checks.own(key)
-        return wire.AgentEntries(
-            [instance_id for _, instance_id in keys],
-            {each.check.id: each.check.ttl_ms * (each.check.kind == "ttl") for each in states},
-            [each for each in states if agent_of(each.check)[0] == name],
-        )
+        return states
+
+    def _owner_of(self, state: CheckState) -> str:
+        resource = (NODE, state.node) if state.node else (state.service, state.id)
+        share = self._node.catalog.owners.owned.get(resource)
+        return "" if share is None else share.owner
+
+    async def _fail(self, states: list[CheckState], output: str) -> None:
+        """Make checks critical because no result will arrive for them."""
+        commands: list[Command] = [
+            ReportCheck(each.service, each.id, each.node, each.check.id, "critical", output)
+            for each in states
+            if each.status != "critical" or not each.output
+        ]
+        for start in range(0, len(commands), ITEMS_MAX):
+            await self._registry.write_as_node(commands[start : start + ITEMS_MAX])
+
+
+def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:
+    return [each for each in states if agent_of(each.check)[0] == name]

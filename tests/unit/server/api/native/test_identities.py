@@ -69,6 +69,9 @@ BODIES: dict[int, object] = {
     wire.AUDIT: 1_000,
     wire.ACCESS_LOG: 1_000,
     wire.AGENT_REPORT: wire.AgentReport("orders", "127.1.0.1"),
+    wire.AGENT_RESULTS: wire.AgentResults(wire.AgentReport("orders", "127.1.0.1"), []),
+    wire.AGENT_ENTRIES: "orders",
+    wire.AGENT_ACCOUNT: wire.AgentAccount("orders", bytes(32)),
     wire.AGENT_DNS: wire.AgentQuery("orders", b"", False),
 }
 # A tunnel is opened instead of HELLO, so it cannot be requested on an established connection.

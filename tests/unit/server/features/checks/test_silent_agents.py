@@ -47,7 +47,7 @@ class Machines:
 
     async def add(self, name: str, *services: str, owner: str = "", ttl_ms: int = 0) -> None:
         host = self.addresses[name] = f"127.0.1.{len(self.addresses) + 1}"
-        await self.agents.report(AgentReport(name, host, b"", []))
+        await self.agents.report(AgentReport(name, host))
         self.node.catalog.owners.put((NODE, name), Share(owner, 0))
         for service in services:
             await self.registry.register(Instance(service, name, host, 1, node=name), ttl_ms=0)
@@ -60,7 +60,7 @@ class Machines:
     async def run(self, seconds: int) -> None:
         for _ in range(seconds):
             for name in self.addresses.keys() - self.silent:
-                await self.agents.report(AgentReport(name, self.addresses[name], b"", []))
+                await self.agents.report(AgentReport(name, self.addresses[name]))
             for service, name in self.renewed:
                 if name not in self.silent:
                     await self.checks.report(service, name, "ttl", "passing")
