@@ -7,7 +7,9 @@ from typing import Any
 
 from tests.support.native_peer import Peer
 from waypost._client.admin import request_access
+from waypost._protocol.commands import LogIn
 from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.wire import AccessRequest, AccessState
 from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
@@ -27,6 +29,18 @@ async def allow(node: Server, name: str, **grants: Any) -> str:
     """Create an identity, and return its token."""
     token, defaults = secrets.token_hex(), {"register": (name,), "resolve": ("*",)}
     await administer(node, "allow", name, Grants(**defaults | grants), sha256_of(token))
+    return token
+
+
+async def subject(node: Server, name: str, **grants: Any) -> str:
+    """Create the identity ``SUBJECT@RULE`` as a login would, and return its token."""
+    token, rule_name = secrets.token_hex(), name.partition("@")[2]
+    allowed = Grants(**{"register": ("*",), "resolve": ("*",)} | grants)
+    if rule_name not in node.node.catalog.identities.rules:
+        rule = TrustRule(rule_name, "https://127.0.0.1:1", "waypost", (("sub", "*"),), allowed)
+        await administer(node, "trust", rule=rule)
+    rule = node.node.catalog.identities.rules[rule_name]
+    await node.registry.write_as_node([LogIn(name, "", rule, allowed, sha256_of(token), 2**50, "")])
     return token
 
 

@@ -174,10 +174,10 @@ def test_shared_response_counts_once() -> None:
     aborted: list[Transport] = []
     responses, size = unread.UnreadResponses(), unread.UNREAD_BYTES_MAX // 2
     for response in ("a", "a", "a", "b"):
-        responses.add(Transport(), response, size, 0)
+        responses.add(Transport(), "pay", response, size, 0)
     assert not aborted
 
-    responses.add(last := Transport(), "c", size, 0)
+    responses.add(last := Transport(), "pay", "c", size, 0)
     assert aborted == [last]
 
 

@@ -270,7 +270,7 @@ API_OPTIONS: Final = (
         multiple=True,
         callback=_limits,
         metavar="NAME=N[,NAME=N]",
-        help="Override the per-identity limits. The write limit is per second. [default: "
+        help="Override the limits of each tenant. The write limit is per second. [default: "
         + repr(Limits()).removeprefix("Limits(").replace(")", "]"),
     ),
     click.option(

@@ -52,10 +52,10 @@ from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
-from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, forget_ms, is_lasting_admin
+from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost.errors import Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000

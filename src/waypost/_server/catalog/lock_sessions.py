@@ -19,9 +19,9 @@ import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost._protocol.health_checks import NodeName, is_paused_agent
-from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
+from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 

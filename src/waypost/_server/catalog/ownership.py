@@ -1,12 +1,15 @@
 """Track the owner of each resource, for enforcing quotas and for cleaning up after revocation.
 
-An instance, key or session belongs to the identity that last wrote it. Admins have no quota and
-never take over ownership, so they own only the resources that they create. A command that does not
-increase usage is never refused, so an identity at its limit can still renew, update and delete its
-resources.
+An instance, key or session belongs to the identity that last wrote it, and counts toward the quota
+of that identity's tenant. Admins have no quota and never take over ownership, so they own only the
+resources that they create. A command that does not increase the tenant's usage is never refused, so
+a tenant at its limit can still renew, update and delete its resources.
 
 Nodes and the catalog operations of transactions also count. Their effect is only known afterward,
 so they are refused once the quota has been exceeded.
+
+The registry also limits its total numbers of checks, lock sessions and nodes. A few full quotas
+would reach those limits, so each tenant gets only its share of them.
 
 Invariant: between log entries, ``owned`` contains only existing resources, and ``totals`` contains
 their sums.
@@ -39,21 +42,26 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, covers
+from waypost._server.catalog.checks import CHECKS_MAX
+from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
+from waypost._server.catalog.nodes import NODES_MAX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES
 from waypost._server.catalog.tables.ownership import (
+    KEY,
+    LOCK_SESSION,
     NODE,
     ROUTING,
+    SESSION,
     Resource,
     Share,
     override_resource,
 )
+from waypost._server.tenants import describe, fair_room, tenant_of
+from waypost.errors import Rejected
 from waypost.model import Instance
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
-KEY: Final = "\0key"
-SESSION: Final = "\0session"
-LOCK_SESSION: Final = "\0lock session"
 _ROW_BYTES: Final = 512
 """The number of bytes that every resource counts toward a quota, in addition to its own size.
 
@@ -62,8 +70,8 @@ This amount accounts for the memory overhead of a table entry.
 _LOCK_SESSION_BYTES: Final = 8 << 10
 """The number of bytes that a lock session counts toward its owner's quota.
 
-The amount is deliberately higher than the real size. An identity therefore reaches its quota before
-it can use up all of the registry's lock sessions.
+The amount is deliberately higher than the real size. A tenant therefore reaches its quota long
+before it has its share of the registry's lock sessions.
 """
 _SETTERS: Final = frozenset((PutNode, PutCheck, Transact))
 """The commands for which ``_settings_of`` can return operations."""
@@ -78,7 +86,7 @@ def run_as_owner(
 ) -> Outcome:
     """Run a command, and record the owner of each resource that the command writes.
 
-    Return a refusal instead if the command would exceed the identity's quota.
+    Return a refusal instead if the command would exceed a quota or a share.
     """
     owners, name = catalog.owners, acts_for.name
     if type(command) is Register:
@@ -100,6 +108,9 @@ def run_as_owner(
     settings = _settings_of(command) if type(command) in _SETTERS else ()
     if settings and acts_for.quota and (refused := owners.overrun(name, acts_for.quota)):
         return refused
+    is_capped = type(command) is not Register and acts_for.quota is not None
+    if is_capped and (refused := _beyond_share(catalog, tenant_of(name), charges, settings)):
+        return refused
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
@@ -113,6 +124,46 @@ def run_as_owner(
         if isinstance(command, DropCheck):
             _recount(catalog, (NODE, command.node), "")
     return outcome
+
+
+def _beyond_share(
+    catalog: Catalog,
+    tenant: str,
+    charges: dict[Resource, Share],
+    settings: Sequence[OnNode | OnService | OnCheck],
+) -> Refused | None:
+    """Return a refusal if a command adds more than a tenant's share of a registry-wide limit."""
+    owners, checks, lock_sessions, nodes = catalog.owners, 0, 0, 0
+    for resource, share in charges.items():
+        before = owners.owned.get(resource)
+        checks += share.checks - (0 if before is None else before.checks)
+        lock_sessions += resource[0] == LOCK_SESSION
+    for setting in settings:
+        if isinstance(setting, OnNode):
+            nodes += setting.entry.name not in catalog.nodes.entries
+        elif isinstance(setting, OnCheck):
+            checks += catalog.check_on(setting.node, setting.check.id) is None
+    for what, kind, wants, count, limit in (
+        ("checks", "", checks, catalog.checks.count, CHECKS_MAX),
+        (
+            "lock sessions",
+            LOCK_SESSION,
+            lock_sessions,
+            len(catalog.lock_sessions),
+            LOCK_SESSIONS_MAX,
+        ),
+        ("nodes", NODE, nodes, len(catalog.nodes.entries), NODES_MAX),
+    ):
+        if wants <= 0:
+            continue
+        has = owners.held_by_tenant(tenant, kind) if kind else owners.total_of_tenant(tenant).checks
+        if wants > fair_room(limit - count, has):
+            return Refused(
+                Rejected.code,
+                f"T{describe(tenant)[1:]} has {has} {what}, which is its share of the registry's "
+                f"limit of {limit}. Remove unused {what}.",
+            )
+    return None
 
 
 def _settings_of(command: Command) -> list[OnNode | OnService | OnCheck]:

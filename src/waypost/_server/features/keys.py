@@ -51,12 +51,14 @@ from waypost._server.catalog.lock_sessions import (
 from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
+from waypost._server.catalog.tables.ownership import KEY
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.catalog_reader import nearest_check
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import pause
+from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
 from waypost.model import Attachment, Revision, validate_instance
 from waypost.model._limits import (
@@ -316,7 +318,7 @@ class KeyOperations:
                 principal.usage.take_lock(len(command.key.encode()) + PAIR_BYTES)
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
-        """Raise ``Full`` if the writes would grow the store beyond its size limit."""
+        """Raise ``Full`` if the writes would exceed the store's limit or a tenant's share of it."""
         limit, keys = self._node.settings.keys_bytes_max, self._registry.visible().catalog.keys
         size, grows = self._node.catalog.keys.size, 0
         for put in puts:
@@ -330,6 +332,15 @@ class KeyOperations:
                 f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
                 "some keys, or restart every node with a larger --keys-max."
             )
+        if grows > 0 and (principal := PRINCIPAL.get()) is not None and principal.usage is not None:
+            tenant = tenant_of(principal.identity.name)
+            has = self._node.catalog.owners.held_by_tenant(tenant, KEY)
+            if grows > fair_room(limit - size, has):
+                raise Full(
+                    f"T{describe(tenant)[1:]} has {has >> 10} KiB of keys, which is its share of "
+                    f"the {limit >> 10} KiB of the key-value store. Delete some keys, or restart "
+                    "every node with a larger --keys-max."
+                )
 
 
 def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:

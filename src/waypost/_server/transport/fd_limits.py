@@ -78,9 +78,14 @@ class Files:
         """The number of connections rejected for lack of descriptors, by protocol."""
         self._warned_s = -WARN_EVERY_S
 
+    @property
+    def for_clients(self) -> int:
+        """The number of descriptors that are not reserved."""
+        return self.max - self.max // RESERVE_SHARE
+
     def admit(self, protocol: str) -> bool:
         """Return True if another client may connect. Otherwise, count and log the rejection."""
-        if self._next() < self.max - self.max // RESERVE_SHARE:
+        if self._next() < self.for_clients:
             return True
         self.refused[protocol] += 1
         now_s = time.monotonic()

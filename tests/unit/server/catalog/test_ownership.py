@@ -38,10 +38,11 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._server.catalog import ownership
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.ownership import KEY, LOCK_SESSION, SESSION
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION, SESSION
 from waypost.model import Instance
 
 QUOTA = Quota(instances=2, checks=2, bytes=12_000)
@@ -199,3 +200,93 @@ def test_every_client_command_is_charged_or_known_to_be_free() -> None:
     names = {command.__name__ for command in get_args(ClientCommand | KeyCommand)}
 
     assert names == charged | free, "Charge the new command in catalog/ownership.py, and list it."
+
+
+def with_tenants(*names: str) -> Catalog:
+    catalog = Catalog()
+    write(catalog, OPERATOR, *(PutIdentity(name, Grants(), name.encode()) for name in names))
+    return catalog
+
+
+def accepted(catalog: Catalog, name: str, make: Callable[[str], Command], quota: Quota) -> int:
+    outcomes = write(catalog, name, *(make(f"{name}{n}") for n in range(20)), quota=quota)
+    return sum(not isinstance(each, Refused) for each in outcomes)
+
+
+def plain(id_: str) -> Register:
+    return Register(Instance("s", id_, "h", 1))
+
+
+def checked(id_: str) -> Command:
+    return RegisterChecked(plain(id_), (Check("c", "ttl"),))
+
+
+@pytest.mark.parametrize(
+    ("make", "quota"),
+    [
+        (plain, Quota(8, 99, 10**6)),
+        (checked, Quota(99, 8, 10**6)),
+        (lambda id_: PutKey(id_.ljust(88), bytes(400)), Quota(99, 99, 9_000)),
+    ],
+    ids=["instances", "checks", "bytes"],
+)
+def test_subjects_share_the_quota_of_their_rule(
+    make: Callable[[str], Command], quota: Quota
+) -> None:
+    names = [f"{name}@guest" for name in "abcde"]
+    catalog, counts = with_tenants(*names, "web"), list[int]()
+    for name in names:
+        catalog = load(dump(catalog))
+        counts.append(accepted(catalog, name, make, quota))
+
+    assert counts == [4, 2, 1, 1, 0]
+    assert accepted(catalog, "web", make, quota) >= 8
+    write(catalog, OPERATOR, RevokeIdentity("a@guest"))
+    assert accepted(catalog, "e@guest", make, quota) == 2
+
+
+def test_refusal_names_the_subject_or_the_rule() -> None:
+    catalog = with_tenants("a@guest", "b@guest")
+    _, of_subject = write(catalog, "a@guest", plain("1"), plain("2"))
+    _, of_rule, takeover = write(catalog, "b@guest", plain("3"), plain("4"), plain("1"))
+
+    assert "The identity 'a@guest' has 1 instances" in str(of_subject)
+    assert "The trust rule 'guest' has 2 instances" in str(of_rule)
+    assert not isinstance(takeover, Refused)
+
+
+def test_nodes_count_toward_the_share_of_a_subject() -> None:
+    catalog, quota = with_tenants("a@fleet", "b@fleet"), Quota(0, 0, 8_000)
+    counts = [
+        accepted(catalog, name, lambda id_: PutNode(NodeEntry(id_)), quota)
+        for name in ("a@fleet", "b@fleet")
+    ]
+    assert counts == [8, 4]
+
+
+@pytest.mark.parametrize(
+    ("limit", "make"),
+    [
+        ("CHECKS_MAX", checked),
+        ("LOCK_SESSIONS_MAX", lambda id_: OpenLockSession(id_, "", "n", 0, "delete", 0)),
+        ("NODES_MAX", lambda id_: PutNode(NodeEntry(id_))),
+    ],
+)
+def test_tenants_share_the_limits_of_the_registry(
+    limit: str, make: Callable[[str], Command], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ownership, limit, 16)
+    catalog, counts = with_tenants("a@guest", "b@guest", "web"), list[int]()
+    for name in ("a@guest", "b@guest", "web"):
+        catalog = load(dump(catalog))
+        counts.append(accepted(catalog, name, make, Quota(99, 99, 10**6)))
+
+    assert counts == [8, 0, 4]
+
+
+def test_identity_that_owns_nothing_leaves_no_totals() -> None:
+    catalog = with_tenants("a@guest")
+    write(catalog, "a@guest", plain("1"), PutKey("k", b""))
+    write(catalog, "a@guest", Deregister("s", "1"), DropKey("k"))
+
+    assert not any(getattr(catalog.owners, name) for name in catalog.owners.__slots__)

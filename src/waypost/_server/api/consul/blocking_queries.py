@@ -32,11 +32,13 @@ from waypost._client.rng import random
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import Wakeup, scheduler
+from waypost._server.tenants import SharedLimit
 from waypost.model import Record, Revision, ServiceName
 
 TIMED: Final = 1 << 50
@@ -60,7 +62,8 @@ As in Consul, a wait is extended by up to 1/16 so that clients don't all time ou
 WAITING_MAX: Final = 20_000
 """The maximum number of queries per node that may block for their full wait time.
 
-To limit memory use, additional queries block for at most ``CROWDED_WAIT_S``.
+To limit memory use, additional queries block for at most ``CROWDED_WAIT_S``. So do the queries of a
+tenant that has its share.
 """
 CROWDED_WAIT_S: Final = 1.0
 """The maximum wait once ``WAITING_MAX`` queries are already blocked.
@@ -99,6 +102,7 @@ class Waits:
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         self._wakes: set[Wake] = set()
+        self._shares = SharedLimit(WAITING_MAX)
         self.is_closing = False
 
     def __len__(self) -> int:
@@ -133,7 +137,10 @@ class Waits:
 
     async def _wait(self, topic: Topic, since: Revision, wait_s: float, request: Request) -> None:
         loop = asyncio.get_running_loop()
-        if len(self._wakes) >= WAITING_MAX:
+        principal = PRINCIPAL.get()
+        account = principal.usage.account if principal and principal.usage else None
+        if len(self._wakes) >= WAITING_MAX or (account and not self._shares.room(account)):
+            account = None
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER
@@ -151,6 +158,8 @@ class Waits:
         # There is no await between checking the topic and watching it, so no change can be missed.
         unwatch = topic.watch(wake)
         self._wakes.add(wake)
+        if account:
+            self._shares.add(account)
         gone = request.disconnected()
         gone.add_done_callback(wake)
         timer = loop.call_later(wait_s, time_up)
@@ -168,6 +177,8 @@ class Waits:
             gone.remove_done_callback(wake)
             gone.cancel()
             self._wakes.discard(wake)
+            if account:
+                self._shares.add(account, -1)
 
 
 def _is_timed(topic: Topic, since: Revision) -> bool:

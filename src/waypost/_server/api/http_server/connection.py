@@ -46,10 +46,11 @@ from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_
 
 log = logging.getLogger("waypost.api.http")
 
-CONNECTIONS_MAX: Final = 16_384
+CONNECTIONS_MAX: Final = 32_768
 """The maximum number of open HTTP connections.
 
-This limit bounds memory use on systems where the open-file limit is very high.
+This limit bounds memory use on systems where the open-file limit is very high. It is twice the
+connections that a tenant may have by default.
 """
 IDLE_MS: Final = 620_000
 """How long a connection may stay idle between requests.
@@ -115,6 +116,7 @@ class HttpConnections:
     def __init__(self, dispatcher: Dispatcher, files: Files) -> None:
         self.dispatcher = dispatcher
         self._files = files
+        dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
         self.open: set[HttpConnection] = set()
         self.repeated = RepeatedRequests()
         self.is_closing = False

@@ -147,6 +147,7 @@ class XdsServer:
             return grpc.stream_stream_rpc_method_handler(handle)
 
         connections_max = self._registry.files.max // _FILES_SHARE
+        self._registry.connection_tracker.capacities["xds"] = connections_max
         options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
         server = grpc.aio.server(options=options)
         methods = {name: handler(kind) for name, kind in METHODS.items()}

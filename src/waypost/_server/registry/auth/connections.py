@@ -5,7 +5,8 @@ All APIs use this module, so the following rules are implemented in one place:
 - Once the registry is secured, a token sent in plaintext from another machine is rejected.
 - Once authentication is enforced, other machines must use TLS.
 - A connection counts toward its identity's limits, or toward its network's limits until it
-  authenticates.
+  authenticates. Every client begins without a token, so when that tenant is full, the network that
+  holds the most loses a connection to a newcomer.
 - The memory that a connection holds counts in the same way, even if authentication is off.
 
 In mixed mode, the tracker also records which clients would be locked out by enforcement.
@@ -23,11 +24,12 @@ from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
-from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
+from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Ledger, Limits, Usage
 from waypost._server.registry.auth.principals import IdentityExpired, Principal, principal_of
 from waypost._server.registry.auth.token_expiry import has_passed, tokens_left_ms
-from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
+from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, UnreadResponses
 from waypost._server.registry.node import Node
+from waypost._server.tenants import account_at, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
@@ -48,6 +50,10 @@ The limit prevents a network scan from exhausting memory.
 """
 _SHOWN_MAX: Final = 20
 """The maximum number of items in a list of warnings. The limit keeps the status output readable."""
+_CONNECTIONS: Final = "connections"
+_PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
+"""The resources of a connection of which each tenant has the whole limit."""
+_WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
 
 class ClientInfo:
@@ -190,11 +196,37 @@ class ClientInfo:
     def _count_for(self, usage: Usage | None) -> None:
         if usage is self._usage or (usage is not None and self not in self._all.present):
             return
+        limits = self._all.connection_limits(self.protocol)
         if usage is not None:
-            usage.take("connections", min(usage.limits.connections, self._all.files.max // 2))
+            with contextlib.ExitStack() as undo:
+                for what, limit in limits:
+                    self._take(usage, what, limit, 1)
+                    undo.callback(self._give_back, usage, what, 1)
+                undo.pop_all()
         if self._usage is not None:
-            self._usage.give_back("connections")
+            for what, _ in limits:
+                self._give_back(self._usage, what, 1)
         self._usage = usage
+
+    def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
+        """Reserve connections or bytes, if necessary by closing those of other addresses."""
+        while True:
+            try:
+                usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
+                break
+            except Overloaded:
+                if not self._all.displace(usage.account, what, count):
+                    raise
+        if tenant_of(usage.account) == _WITHOUT_TOKEN:
+            self._all.displaceable.setdefault((usage.account, what), {})[self] = None
+
+    def _give_back(self, usage: Usage, what: str, count: int) -> None:
+        """Release all that this connection holds of a resource."""
+        usage.give_back(what, count)
+        if holders := self._all.displaceable.get((usage.account, what)):
+            del holders[self]
+            if not holders:
+                del self._all.displaceable[usage.account, what]
 
     def _move_held(self, usage: Usage | None) -> None:
         """Count the held bytes toward another usage, because the client has authenticated."""
@@ -204,9 +236,9 @@ class ClientInfo:
             elif usage is before:
                 continue
             else:
-                usage.take_bytes(what, size)
+                self._take(usage, what, usage.bytes_max(what), size)
                 self._held[what] = usage, size
-            before.give_back(what, size)
+            self._give_back(before, what, size)
 
     @property
     def usage(self) -> Usage | None:
@@ -229,11 +261,11 @@ class ClientInfo:
         usage, before = self._held.get(what) or (self.usage if size > 0 else None, 0)
         if usage is None or not size or self not in self._all.present:
             return
-        size = max(size, -before)
-        usage.take_bytes(what, size)
-        if before + size:
+        if before + size > 0:
+            self._take(usage, what, usage.bytes_max(what), size)
             self._held[what] = usage, before + size
         else:
+            self._give_back(usage, what, before)
             del self._held[what]
 
     def hold_watch(self, usage: Usage | None, size: int) -> None:
@@ -258,7 +290,7 @@ class ClientInfo:
     def note_unread(self, size: int, response: Hashable = None) -> None:
         """Record the size of the data that the client has not read yet, or 0 if it has caught up.
 
-        The connection is aborted if its identity has too much unread data. ``response`` is a key
+        The connection is aborted if its tenant has too much unread data. ``response`` is a key
         for data that is shared with other connections.
         """
         transport = cast("asyncio.WriteTransport", self.transport)
@@ -268,9 +300,9 @@ class ClientInfo:
                 self._unread = None
         elif not transport.is_closing() and (usage := self._unread or self.usage) is not None:
             self._unread = usage
-            self._all.with_unread.add(usage)
+            self._all.with_unread.add(usage.unread)
             key = self if response is None else response
-            usage.unread.add(transport, key, size, self._all.clock())
+            usage.unread.add(transport, usage.account, key, size, self._all.clock())
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""
@@ -293,7 +325,7 @@ class ClientInfo:
         self.note_unread(0)
         while self._held:
             what, (usage, size) = self._held.popitem()
-            usage.give_back(what, size)
+            self._give_back(usage, what, size)
         self._all.present.discard(self)
 
 
@@ -313,8 +345,13 @@ class ConnectionTracker:
         self.files = files
         self.clock = clock
         self.present: set[ClientInfo] = set()
-        self.with_unread: set[Usage] = set()
-        """The identities and networks that have had unread responses since the last tick."""
+        self.with_unread: set[UnreadResponses] = set()
+        """The responses of the tenants that have had unread ones since the last tick."""
+        self.capacities: dict[str, int] = {}
+        """The maximum number of connections of each protocol that has such a limit."""
+        self.displaceable: dict[tuple[str, str], dict[ClientInfo, None]] = {}
+        """The connections without a token that hold each resource, by account and resource."""
+        self._ledger = Ledger(clock)
         self.ways_to_tls: dict[str, str] = {}
         """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
         self.on_expired_token: list[Callable[[str], None]] = []
@@ -353,10 +390,36 @@ class ConnectionTracker:
 
     def tick(self, now_ns: int) -> None:
         """Close the stalled connections of the clients that have too much unread data."""
-        for usage in list(self.with_unread):
-            usage.unread.close_stalled(now_ns)
-            if not usage.unread.total:
-                self.with_unread.remove(usage)
+        for unread in list(self.with_unread):
+            unread.close_stalled(now_ns)
+            if not unread.total:
+                self.with_unread.remove(unread)
+
+    def connection_limits(self, protocol: str) -> list[tuple[str, int]]:
+        """Return the resources of which a connection takes one unit, with their limits."""
+        limits = [(_CONNECTIONS, self.limits.connections), (FILES, self.files.for_clients)]
+        if protocol in self.capacities:
+            limits.append((f"{protocol} connections", self.capacities[protocol]))
+        return limits
+
+    def displace(self, account: str, what: str, count: int) -> bool:
+        """Close a connection of an address that holds far more than ``account``, if there is one.
+
+        Return True if that has released some of the resource for the clients without a token.
+        """
+        resource = self._ledger.resources[what]
+        if tenant_of(account) != _WITHOUT_TOKEN or not resource.held_by_tenant(_WITHOUT_TOKEN):
+            return False
+        largest = resource.largest(_WITHOUT_TOKEN)
+        # The factor keeps two busy addresses from closing each other's connections in turn.
+        if resource.held(largest) < 2 * (resource.held(account) + count):
+            return False
+        oldest = next(iter(self.displaceable[largest, what]))
+        if oldest.transport is None:
+            return False
+        oldest.leave()
+        cast("asyncio.WriteTransport", oldest.transport).abort()
+        return True
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """Return the usage counters of a principal, or of the client's network if it has no token.
@@ -364,7 +427,7 @@ class ConnectionTracker:
         Return None for an admin, because admins have no limits.
         """
         if principal is None or not principal.has_token:
-            who = network_of(address)
+            who = account_at(network_of(address), is_tenant=not self.is_enforced)
             return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
         if principal.identity.grants.admin:
             return None
@@ -381,7 +444,7 @@ class ConnectionTracker:
             self._by_identity = {who: use for who, use in self._by_identity.items() if who in names}
 
     def _new(self, who: str) -> Usage:
-        return Usage(who, self.limits, self.clock)
+        return Usage(who, self.limits, self._ledger)
 
     def remember(self, client_info: ClientInfo) -> None:
         """Record an insecure client, so that the status lists it even while it is disconnected."""

@@ -1,24 +1,26 @@
-"""Limit each identity's use of a node, so that one client cannot starve the others.
+"""Limit each tenant's use of a node, so that one tenant cannot starve the others.
 
-Anonymous clients are limited per network instead, and admins have no limits. Stored data is counted
-separately, when the log is applied (see ``catalog.ownership``).
+``tenants`` defines the tenants and the shares of their subjects. Admins have no limits. Stored data
+is counted separately, when the log is applied (see ``catalog.ownership``).
 """
 
-from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from waypost._protocol.identities import Quota
 from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.registry.writes.admission import BYTES_WAITING_MAX, COMMANDS_WAITING_MAX
+from waypost._server.tenants import SharedLimit, describe, fair_room, tenant_of
 from waypost.errors import Overloaded
 
+FILES: Final = "file descriptors"
 UNFINISHED: Final = "bytes of unfinished requests"
 UNFINISHED_BYTES_MAX: Final = 16 << 20
-"""The maximum total size of the partially received requests of one identity.
+"""The maximum total size of the partially received requests of one tenant.
 
 The limit allows several large requests, but prevents a client from exhausting memory with slow
 uploads.
@@ -26,75 +28,120 @@ uploads.
 WATCHED: Final = "bytes of watches"
 """The names and filters of watches, subscriptions and waiting reads. ``Limits.bytes`` applies."""
 LOCKED_BYTES_PER_MINUTE: Final = 16 << 20
-"""The total size of the keys that one identity may lock per minute.
+"""The total size of the keys that one tenant may lock per minute.
 
 The catalog remembers a key for up to a minute after its lock is lost, without counting it toward a
 quota. The limit allows about a thousand locks per second.
 """
+_LOCKED: Final = "bytes of newly locked keys per minute"
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
-"""The maximum number of pending commands per identity.
-
-The value is an eighth of the node-wide limit, so that one identity cannot fill the write queue.
-"""
+"""The maximum number of pending commands per tenant, which leaves most of the queue to others."""
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
-"""The maximum total size of the pending commands of one identity.
+"""The maximum total size of the pending commands of one tenant, for the same reason."""
+_WAITING_TENANTS: Final = 3
+"""The tenants share this many times the limits of one for pending writes.
 
-The value is an eighth of the node-wide limit, so that one identity cannot fill the write queue.
+Together, they then stay below the level at which ``admission`` rejects everyone's requests.
 """
 _SECOND_NS: Final = 1_000_000_000
 """The length of the write rate limit window, in nanoseconds."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The per-identity limits, which are configured with ``serve --limit``."""
+    """The limits of each tenant, which are configured with ``serve --limit``."""
 
     instances: int = 10_000
     checks: int = 10_000
     bytes: int = 64 << 20
-    connections: int = 8_192
+    connections: int = 16_384
+    """The maximum number of connections, which allows for the agents of 5,000 machines."""
     watches: int = 100_000
     writes: int = 250_000
     """The maximum number of commands per second.
 
     The default is more than a node handles in separate requests, so it only caps bulk writes. The
-    limit on pending commands, not this rate, keeps the write queue available to other identities.
+    limit on pending commands, not this rate, keeps the write queue available to other tenants.
     """
 
 
-class Usage:
-    """The resources that one identity or network currently uses on this node."""
+class _Pending:
+    """The pending writes of an account, a tenant or all tenants.
 
-    def __init__(self, who: str, limits: Limits, clock: Callable[[], int]) -> None:
+    Every write updates these counters, so they are plain attributes instead of a ``SharedLimit``.
+    """
+
+    __slots__ = ("bytes", "commands")
+
+    def __init__(self) -> None:
+        self.commands = self.bytes = 0
+
+
+class _Tenant:
+    """The state that the accounts of one tenant share."""
+
+    def __init__(self, now_ns: int, writes: int) -> None:
+        self.pending = _Pending()
+        self.unread = UnreadResponses()
+        self.second_ns, self.writes_left = now_ns, writes
+
+
+class Ledger:
+    """The resources that all tenants currently use on this node."""
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self.clock = clock
+        self.pending = _Pending()
+        self.resources: dict[str, SharedLimit] = {}
+        self.tenants = WeakValueDictionary[str, _Tenant]()
+        self.locked_minute = 0
+
+
+class Usage:
+    """The part of a ``Ledger`` that belongs to one identity or address."""
+
+    def __init__(self, account: str, limits: Limits, ledger: Ledger) -> None:
+        self.account = account
         self.limits = limits
         self.quota = Quota(limits.instances, limits.checks, limits.bytes)
-        self.unread = UnreadResponses()
-        self._who = who
-        self._locked_minute = 0
-        self._clock = clock
-        self._taken: Counter[str] = Counter()
-        self._waiting_commands = self._waiting_bytes = 0
-        self._second_ns = clock()
-        self._writes_left = limits.writes
+        self._ledger = ledger
+        self._tenant_name = tenant_of(account)
+        self._is_subject = self._tenant_name != account
+        self._tenant = ledger.tenants.setdefault(
+            self._tenant_name, _Tenant(ledger.clock(), limits.writes)
+        )
+        self.unread = self._tenant.unread
+        self._pending = _Pending()
+        self._second_ns = self._written = 0
+        """The window in which a subject last wrote, and its number of commands in that window."""
 
-    def take(self, what: str, limit: int, count: int = 1) -> None:
-        """Reserve ``count`` units of a resource. Raise ``Overloaded`` if that exceeds ``limit``."""
-        if count > 0 and self._taken[what] + count > limit:
-            raise self._too_many(what, limit)
-        self._taken[what] += count
+    def take(self, what: str, limit: int, count: int = 1, *, is_shared: bool = False) -> None:
+        """Reserve ``count`` units of a resource, or raise ``Overloaded``.
+
+        ``limit`` applies to each tenant, or to all of them together if ``is_shared`` is true.
+        """
+        resources = self._ledger.resources
+        if (resource := resources.get(what)) is None:
+            resource = SharedLimit(limit) if is_shared else SharedLimit(per_tenant=limit)
+            resources[what] = resource
+        if count > 0 and resource.room(self.account) < count:
+            has_room = resource.room_of_tenant(self._tenant_name) >= count
+            raise self._too_many(what, limit, is_own=has_room, is_shared=is_shared)
+        resource.add(self.account, count)
 
     def give_back(self, what: str, count: int = 1) -> None:
-        self._taken[what] -= count
+        self._ledger.resources[what].add(self.account, -count)
 
-    def take_bytes(self, what: str, size: int) -> None:
-        """Reserve ``UNFINISHED`` or ``WATCHED`` bytes, or release them if ``size`` is negative."""
-        self.take(what, self.limits.bytes if what == WATCHED else UNFINISHED_BYTES_MAX, size)
+    def bytes_max(self, what: str) -> int:
+        """Return the tenant's limit for ``UNFINISHED`` or ``WATCHED`` bytes."""
+        return self.limits.bytes if what == WATCHED else UNFINISHED_BYTES_MAX
 
     def take_lock(self, size: int) -> None:
         """Count a key that is being locked. Raise ``Overloaded`` if the rate is too high."""
-        what, minute = "bytes of newly locked keys per minute", self._clock() // (60 * _SECOND_NS)
-        if minute != self._locked_minute:
-            self._locked_minute, self._taken[what] = minute, 0
-        self.take(what, LOCKED_BYTES_PER_MINUTE, size)
+        ledger = self._ledger
+        if (minute := ledger.clock() // (60 * _SECOND_NS)) != ledger.locked_minute:
+            ledger.locked_minute = minute
+            ledger.resources.pop(_LOCKED, None)
+        self.take(_LOCKED, LOCKED_BYTES_PER_MINUTE, size)
 
     def begin_write(self, commands: int, size: int) -> None:
         """Count a write as pending until ``end_write`` is called.
@@ -102,19 +149,50 @@ class Usage:
         Raises:
             Overloaded: The client has too many pending writes or has exceeded its write rate.
         """
-        if self._waiting_commands >= _WAITING_COMMANDS_MAX:
-            raise self._too_many("pending writes", _WAITING_COMMANDS_MAX, 0.1)
-        if self._waiting_bytes >= _WAITING_BYTES_MAX:
-            raise self._too_many("bytes of pending writes", _WAITING_BYTES_MAX, 0.1)
-        if self._writes_left <= 0:
+        tenant = self._tenant
+        own, of_tenant, of_all = self._pending, tenant.pending, self._ledger.pending
+        # Below half of one tenant's limits, nobody can have reached a share.
+        if 2 * of_all.commands >= _WAITING_COMMANDS_MAX or 2 * of_all.bytes >= _WAITING_BYTES_MAX:
+            self._require_room("pending writes", "commands", _WAITING_COMMANDS_MAX)
+            self._require_room("bytes of pending writes", "bytes", _WAITING_BYTES_MAX)
+        if self._is_subject:
+            written = self._written if self._second_ns == tenant.second_ns else 0
+            if not fair_room(tenant.writes_left, written):
+                self._begin_second()
+                written = 0
+            self._second_ns, self._written = tenant.second_ns, written + commands
+        elif tenant.writes_left <= 0:
             self._begin_second()
-        self._writes_left -= commands
-        self._waiting_commands += commands
-        self._waiting_bytes += size
+        tenant.writes_left -= commands
+        for pending in (own, of_tenant, of_all):
+            pending.commands += commands
+            pending.bytes += size
 
     def end_write(self, commands: int, size: int) -> None:
-        self._waiting_commands -= commands
-        self._waiting_bytes -= size
+        for pending in (self._pending, self._tenant.pending, self._ledger.pending):
+            pending.commands -= commands
+            pending.bytes -= size
+
+    def _require_room(self, what: str, field: str, limit: int) -> None:
+        """Raise ``Overloaded`` if the account or its tenant has its share of the pending writes."""
+        own, of_tenant, of_all = (
+            getattr(pending, field)
+            for pending in (self._pending, self._tenant.pending, self._ledger.pending)
+        )
+        if not of_tenant:
+            return  # Large writes can overdraw the capacity, which must not stop an idle tenant.
+        capacity = _WAITING_TENANTS * limit
+        share = fair_room(capacity - of_all, of_tenant)
+        room = min(share, limit - of_tenant)
+        if room <= 0 or (self._is_subject and not fair_room(room, own)):
+            is_shared = share < limit - of_tenant
+            raise self._too_many(
+                what,
+                capacity if is_shared else limit,
+                is_own=room > 0,
+                is_shared=is_shared,
+                wait_s=0.1,
+            )
 
     def _begin_second(self) -> None:
         """Start the next rate limit window, or raise ``Overloaded`` if it is too early.
@@ -122,31 +200,42 @@ class Usage:
         A large write may exceed the budget of a window. The next window then starts proportionally
         later, so the average rate stays within the limit.
         """
-        limit, now_ns = self.limits.writes, self._clock()
-        due_ns = self._second_ns + _SECOND_NS * (limit - self._writes_left) // limit
+        tenant, limit, now_ns = self._tenant, self.limits.writes, self._ledger.clock()
+        due_ns = tenant.second_ns + _SECOND_NS * (limit - min(tenant.writes_left, 0)) // limit
         if now_ns < due_ns:
-            raise self._too_many("writes", limit, (due_ns - now_ns) / 1e9, " per second")
-        self._second_ns, self._writes_left = now_ns, limit
+            wait_s = (due_ns - now_ns) / 1e9
+            raise self._too_many(
+                "writes per second", limit, is_own=tenant.writes_left > 0, wait_s=wait_s
+            )
+        tenant.second_ns, tenant.writes_left = now_ns, limit
 
-    def _too_many(self, what: str, limit: int, wait_s: float = 1.0, unit: str = "") -> Overloaded:
-        option = "bytes" if what == WATCHED else what
-        is_option = option in Limits.__struct_fields__
-        remedy = f"start the nodes with --limit {option}=N." if is_option else "use another node."
+    def _too_many(
+        self, what: str, limit: int, *, is_own: bool, is_shared: bool = False, wait_s: float = 1.0
+    ) -> Overloaded:
+        """Build the error for a limit. ``is_own`` means that the rest of the tenant has room."""
+        tenant = describe(self._tenant_name)
+        if is_shared:
+            problem = f"its share of the {limit} {what} of this node"
+        elif is_own:
+            problem = f"its share of the {limit} {what} that {tenant} may have on this node"
+        else:
+            problem = f"its limit of {limit} {what} on this node"
+        option = {WATCHED: "bytes", "writes per second": "writes"}.get(what, what)
+        if option in Limits.__struct_fields__:
+            remedy = f"start the nodes with --limit {option}=N"
+        else:
+            remedy = "raise the node's open-file limit" if what == FILES else "use another node"
+        party = describe(self.account) if is_own else tenant
         return Overloaded(
-            f"{self._who!r} has reached its limit of {limit} {what}{unit} on this node. Retry "
-            "later, or " + remedy,
-            retry_after=wait_s,
+            f"T{party[1:]} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s
         )
 
 
 @contextmanager
 def share_of(usage: Usage | None, what: str, of_all: int) -> Generator[None]:
-    """Reserve one unit of a limited resource for the duration of the ``with`` block.
-
-    ``of_all`` is the total number of units. A single identity may use at most half of them.
-    """
+    """Reserve one of the ``of_all`` units that all tenants share, during the ``with`` block."""
     if usage is not None:
-        usage.take(what, of_all // 2)
+        usage.take(what, of_all, is_shared=True)
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Limit the memory of the responses that the connections of one identity have not read yet.
+"""Limit the memory of the responses that the connections of one tenant have not read yet.
 
 A connection stops handling requests while it has unread responses, but thousands of connections
 could each hold a large one. A response that several connections share is counted once.
@@ -11,6 +11,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Hashable
 from typing import Final
+
+from waypost._server.tenants import SharedLimit
 
 STALLED_BYTES_MAX: Final = 32 << 20
 """The total size above which stalled connections are closed.
@@ -32,17 +34,27 @@ WRITE_BUFFER_BYTES: Final = 64 << 10
 
 
 class UnreadResponses:
-    """The unread responses of one identity or network, by connection."""
+    """The unread responses of one tenant, by connection."""
 
     def __init__(self) -> None:
         self._connections: dict[asyncio.WriteTransport, tuple[int, Hashable]] = {}
         """The time since which each connection is behind, and its response, oldest first."""
-        self._sizes: dict[Hashable, int] = {}
+        self._sizes: dict[Hashable, tuple[str, int]] = {}
+        """The account of each response's first reader, and the size of the response."""
         self._readers: Counter[Hashable] = Counter()
-        self.total = 0
+        self._bytes = SharedLimit(per_tenant=UNREAD_BYTES_MAX)
+
+    @property
+    def total(self) -> int:
+        return self._bytes.total
 
     def add(
-        self, transport: asyncio.WriteTransport, response: Hashable, size: int, now_ns: int
+        self,
+        transport: asyncio.WriteTransport,
+        account: str,
+        response: Hashable,
+        size: int,
+        now_ns: int,
     ) -> None:
         """Record a connection's unread data, and close the connection if there is no room.
 
@@ -53,10 +65,12 @@ class UnreadResponses:
             self._release(before)
         self._connections[transport] = since_ns, response
         self._readers[response] += 1
+        has_room = True
         if response not in self._sizes:
-            self._sizes[response] = size
-            self.total += size
-        if self.total > UNREAD_BYTES_MAX and len(self._sizes) > 1:
+            has_room = self._bytes.room(account) > 0
+            self._sizes[response] = account, size
+            self._bytes.add(account, size)
+        if (self.total > UNREAD_BYTES_MAX or not has_room) and len(self._sizes) > 1:
             self._close(transport)
 
     def remove(self, transport: asyncio.WriteTransport) -> None:
@@ -80,7 +94,8 @@ class UnreadResponses:
         self._readers[response] -= 1
         if not self._readers[response]:
             del self._readers[response]
-            self.total -= self._sizes.pop(response)
+            account, size = self._sizes.pop(response)
+            self._bytes.add(account, -size)
 
 
 def write_to_tls(transport: asyncio.WriteTransport, data: bytes | bytearray) -> None:

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._protocol import commands
-from waypost._server.catalog.ownership import SESSION
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.forwarding import RemoteOwner
 from waypost._server.registry.writes.replica import Item, Replica
