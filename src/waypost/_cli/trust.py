@@ -6,12 +6,12 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for, grant_options
 from waypost._cli.client_calls import run
-from waypost._cli.options import duration, json_option, server_option
+from waypost._cli.options import duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, grants_text
 from waypost._protocol.trust_rules import LIFETIME_MS, TrustRule
-from waypost._protocol.wire import AccessRequest
+from waypost._protocol.wire import AccessRequest, Ended
 
 
 @click.group(short_help="Let workloads log in with their platform's identity.")
@@ -19,13 +19,14 @@ def trust() -> None:
     """Manage the rules by which workloads log in with a JWT, such as a service account token."""
 
 
-@trust.command(short_help="Add a trust rule.")
+@trust.command(short_help="Add or change a trust rule.")
 @click.argument("name")
 @click.option("--issuer", required=True, metavar="URL", help="The required 'iss' claim.")
 @click.option("--audience", required=True, metavar="TEXT", help="The required 'aud' claim.")
 @click.option(
     "--claim",
     "claims",
+    type=pair,
     multiple=True,
     metavar="NAME=GLOB",
     help="Require a claim. A nested claim's NAME is a JSON pointer. '*' and '{any}' match inside "
@@ -67,13 +68,18 @@ def trust() -> None:
     metavar="FILE",
     help="Send the bearer token in FILE on each node to the issuer, as Kubernetes requires.",
 )
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Change the rule if it exists. The workloads that still match keep running.",
+)
 @server_option
 @json_option
 def add(
     name: str,
     issuer: str,
     audience: str,
-    claims: tuple[str, ...],
+    claims: tuple[tuple[str, str], ...],
     subjects: tuple[str, ...],
     lowercase_name: bool,
     grants: Grants,
@@ -81,6 +87,7 @@ def add(
     jwks_file: str,
     issuer_ca_file: str,
     issuer_token_file: str,
+    replace: bool,
     server: str,
 ) -> int | None:
     """Add the trust rule NAME, and print the connection string for its workloads.
@@ -89,7 +96,7 @@ def add(
     load the issuer's keys, but still adds the rule.
     """
     grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
-    required = {("sub", glob) for glob in subjects} | {text.partition("=")[::2] for text in claims}
+    required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
         name,
         issuer,
@@ -102,7 +109,7 @@ def add(
         token_file=issuer_token_file,
         lowercases_name=lowercase_name,
     )
-    return run(_add(server, rule), f"add the trust rule {name}", server)
+    return run(_add(server, rule, replaces=replace), f"add the trust rule {name}", server)
 
 
 @trust.command("list", short_help="List the trust rules.")
@@ -118,14 +125,17 @@ def list_rules(server: str) -> int | None:
 @server_option
 @json_option
 def remove(name: str, server: str) -> int | None:
-    """Remove the trust rule NAME, and disconnect the workloads that logged in with it."""
+    """Remove the trust rule NAME, and end the tokens, instances and locks of its workloads."""
     return run(_remove(server, name), f"remove the trust rule {name}", server)
 
 
-async def _add(server: str, rule: TrustRule) -> int:
-    state = await request_access(server, AccessRequest("trust", rule.name, rule=rule))
+async def _add(server: str, rule: TrustRule, *, replaces: bool) -> int:
+    request = AccessRequest("trust", rule.name, replaces=replaces, rule=rule)
+    state = await request_access(server, request)
     text = connection_string_for("jwt:FILE", server, state)
     if output.is_for_people():
+        if state.ended != Ended():
+            echo(f"The change ended {_ended_text(state.ended)}.")
         if not state.keys_failure:
             echo("The node has loaded the issuer's keys.")
         echo(f"Workloads of rule {rule.name} whose JWT is in FILE connect with WAYPOST={text}")
@@ -133,10 +143,11 @@ async def _add(server: str, rule: TrustRule) -> int:
         event = "trusted" if state.outcome else "unchanged"
         output.print_json(
             {"event": event, "name": rule.name, "waypost": text, "keys_failure": state.keys_failure}
+            | {"ended": msgspec.structs.asdict(state.ended)}
         )
     if state.keys_failure:
         warn(
-            f"The rule was added, but the node cannot load its keys ({state.keys_failure}). Repair "
+            f"The rule was saved, but the node cannot load its keys ({state.keys_failure}). Repair "
             f"the issuer or the rule's files, or run 'waypost trust remove {rule.name}'."
         )
     return exits.OK
@@ -157,9 +168,19 @@ async def _list(server: str) -> int:
 
 
 async def _remove(server: str, name: str) -> int:
-    await request_access(server, AccessRequest("distrust", name))
+    ended = (await request_access(server, AccessRequest("distrust", name))).ended
     if output.is_for_people():
-        echo(f"Removed the trust rule {name}.")
+        echo(f"Removed the trust rule {name}, which ended {_ended_text(ended)}.")
     else:
-        output.print_json({"event": "removed", "name": name})
+        output.print_json(
+            {"event": "removed", "name": name, "ended": msgspec.structs.asdict(ended)}
+        )
     return exits.OK
+
+
+def _ended_text(ended: Ended) -> str:
+    count = output.count_text
+    return (
+        f"{count(ended.identities, 'identity', 'identities')}, {count(ended.tokens, 'token')}, "
+        f"{count(ended.instances, 'instance')} and {count(ended.lock_sessions, 'lock session')}"
+    )

@@ -16,6 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.claims import Claims
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
@@ -469,15 +470,20 @@ class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):
 
 
 class PutTrustRule(msgspec.Struct, frozen=True, array_like=True, tag=57, gc=False):
-    """Add a trust rule. The command returns 1, or 0 if the same rule exists."""
+    """Add or change a trust rule. The command returns 1, or 0 if the same rule exists."""
 
     trust_rule: TrustRule
+    replaces: bool = False
 
 
 class DropTrustRule(msgspec.Struct, frozen=True, array_like=True, tag=58, gc=False):
-    """Remove a trust rule and the tokens that it issued. The command returns 0."""
+    """Remove a trust rule and revoke its identities. The command returns 0."""
 
     name: str
+
+
+class PurgeRevoked(msgspec.Struct, frozen=True, array_like=True, tag=68, gc=False):
+    """Remove some resources of the identities that have lost their rule. The command returns 0."""
 
 
 class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
@@ -491,6 +497,7 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     sha256: bytes
     until_ms: int
     address: str
+    claims: Claims = {}
 
 
 class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
@@ -645,6 +652,7 @@ IdentityCommand = (
     | SetAccess
     | PutTrustRule
     | DropTrustRule
+    | PurgeRevoked
     | LogIn
     | EndLogin
 )

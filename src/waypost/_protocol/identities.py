@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.claims import Claims
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
 from waypost.errors import Invalid, Unauthenticated, shortened
 from waypost.model import validate_service
@@ -105,6 +106,8 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_logged_out: bool = False
     """Whether the holder has ended the token, which then does not count as expired."""
     downtime: Downtime | None = None
+    claims: Claims = {}
+    """The claims that a trust rule has accepted, by which a changed rule judges the token."""
 
     @property
     def latest_ms(self) -> int:
@@ -122,6 +125,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     credentials: tuple[Credential, ...] = ()
     expired: tuple[Credential, ...] = ()
     """The tokens that have recently expired, oldest first. They authenticate nobody."""
+    is_revoked: bool = False
+    """Whether a workload has lost its trust rule, and exists only until its resources are gone."""
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):

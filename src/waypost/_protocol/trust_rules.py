@@ -75,7 +75,7 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lowercases_name: bool = False
     """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
     serial: int = 0
-    """A number that the catalog changes when tokens are revoked, so that none is issued again."""
+    """A number that the catalog changes with the rule and on a revocation, to get new tokens."""
 
     @property
     def as_added(self) -> "TrustRule":
@@ -93,28 +93,36 @@ class Match(NamedTuple):
 
 
 class Mismatch(NamedTuple):
-    """The first requirement of a rule that the claims do not meet."""
+    """The result of ``match_claims`` for claims that a rule refuses."""
 
-    claim: str
-    glob: str
+    unmet: list[tuple[str, str]]
+    """The name and the glob of each required claim that does not match."""
 
 
 def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
     """Compare claims with the globs of a rule. A list matches if one of its items does."""
     name, matched = rule.name, {"sub": claims.get("sub", "")}
-    name_pattern = _name_pattern(rule)
+    name_pattern, unmet = _name_pattern(rule), list[tuple[str, str]]()
     for claim, glob in rule.claims:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)
         matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
         # The order of a list must not choose among several names.
         if not matches or (NAME in glob and len({each[1].lower() for each in matches}) > 1):
-            return Mismatch(claim, glob)
+            unmet.append((claim, glob))
+            continue
         if NAME in glob:
             name = matches[0][1].lower()
         is_text = isinstance(value, str)
         matched[claim] = value if is_text else (*matched.get(claim, ()), matches[0][0])
-    return Match(name, matched)
+    return Mismatch(unmet) if unmet else Match(name, matched)
+
+
+def can_have_name(rule: TrustRule, name: str) -> bool:
+    """Return True if ``match_claims`` may return a name for a rule."""
+    if any(NAME in glob for _, glob in rule.claims):
+        return bool(re.fullmatch(_name_pattern(rule), name))
+    return name == rule.name
 
 
 def _name_pattern(rule: TrustRule) -> str:

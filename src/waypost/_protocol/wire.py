@@ -822,7 +822,7 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     the ``rotate`` operation, this is how long the older tokens remain valid.
     """
     replaces: bool = False
-    """Whether the ``allow`` operation may overwrite an existing identity."""
+    """Whether the ``allow`` or ``trust`` operation may overwrite an identity or a rule."""
     anyway: bool = False
     """Whether to proceed with ``secure`` or ``enforce`` even if some clients would lose access."""
     secret: str = ""
@@ -855,6 +855,15 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of instances that the identity owns."""
 
 
+class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The numbers of the things that the change or removal of a trust rule has ended."""
+
+    identities: int = 0
+    tokens: int = 0
+    instances: int = 0
+    lock_sessions: int = 0
+
+
 class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to ``AccessRequest``, with the identities and their grants."""
 
@@ -877,6 +886,7 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The trust rules, sorted by name."""
     keys_failure: str = ""
     """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
+    ended: Ended = Ended()
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):

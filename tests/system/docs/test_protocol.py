@@ -34,6 +34,7 @@ STRUCTS = {
 }
 INTERNAL = {
     # Only nodes write these, so they never appear in a client's frame.
+    commands.PurgeRevoked,
     *(commands.ReapCheck, commands.ReportSilence, commands.ReportRefusal, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     commands.MarkRestored,
@@ -79,6 +80,8 @@ def type_name(kind: inspect.Type) -> str:
             return "nil"
         case inspect.ListType() | inspect.VarTupleType():
             return f"[{type_name(kind.item_type)}]"
+        case inspect.TupleType():
+            return f"[{', '.join(map(type_name, kind.item_types))}]"
         case inspect.DictType():
             return f"{{{type_name(kind.key_type)}: {type_name(kind.value_type)}}}"
         case inspect.StructType():

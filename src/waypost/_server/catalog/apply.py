@@ -36,6 +36,7 @@ from waypost._protocol.commands import (
     OpenLockSession,
     Outcome,
     Override,
+    PurgeRevoked,
     PutCheck,
     PutIdentity,
     PutInvite,
@@ -73,6 +74,7 @@ from waypost._server.catalog import (
     routing,
     transactions,
     trust,
+    trust_rules,
 )
 from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
@@ -176,8 +178,9 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     AddCredential: identity_table.add_credential,
     RevokeIdentity: identity_table.revoke_identity,
     ExpireCredentials: identity_table.expire_credentials,
-    PutTrustRule: identity_table.put_trust_rule,
-    DropTrustRule: identity_table.drop_trust_rule,
+    PutTrustRule: trust_rules.put_trust_rule,
+    DropTrustRule: trust_rules.drop_trust_rule,
+    PurgeRevoked: trust_rules.purge_revoked,
     LogIn: identity_table.log_in,
     EndLogin: identity_table.end_login,
     ReportRefusal: identity_table.report_refusal,

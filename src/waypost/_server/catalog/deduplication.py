@@ -207,15 +207,16 @@ class Origins:
         """Restore the outcomes of a multi-command write from a snapshot."""
         self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
 
-    def drop_outcomes(self, identity: str) -> None:
-        """Remove the refusals and multi-command outcomes of an identity's clients.
+    def drop_outcomes(self, identities: set[str]) -> None:
+        """Remove the refusals and multi-command outcomes of the clients of some identities.
 
         Their windows stay until they expire. The identity may be created again in the meantime, and
         a retry must not take effect a second time.
         """
-        prefix = f"{identity}/"
-        for write in [write for write in self._bulk if write[0].startswith(prefix)]:
-            self._drop_bulk(write)
+        for write in list(self._bulk):
+            identity, slash, _ = write[0].partition("/")
+            if slash and identity in identities:
+                self._drop_bulk(write)
 
     def _apply_slow_path(
         self,

@@ -27,14 +27,12 @@ from waypost._protocol.commands import (
     AddCredential,
     CloseLockSession,
     Detach,
-    DropTrustRule,
     EndLogin,
     ExpireCredentials,
     LogIn,
     LogOut,
     Outcome,
     PutIdentity,
-    PutTrustRule,
     Refused,
     ReportRefusal,
     RevokeIdentity,
@@ -47,7 +45,7 @@ from waypost._protocol.identities import (
     Credential,
     Identity,
 )
-from waypost._protocol.trust_rules import RULES_MAX, rule_name_of
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
@@ -55,7 +53,7 @@ from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable, forget_ms, is_lasting_admin
-from waypost._server.catalog.tables.ownership import LOCK_SESSION
+from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION, Resource
 from waypost.errors import Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000
@@ -112,7 +110,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if refused := _no_admin_left(table, name, identity):
         return refused
     table.put(identity)
-    _changed(catalog)
+    access_changed(catalog)
     return 1
 
 
@@ -128,7 +126,7 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     end_ms = catalog.now_ms + command.others_live_ms
     older, expired = (
         tuple(
-            _ending_by(each, end_ms)
+            ending_by(each, end_ms)
             for each in tokens
             if command.others_live_ms and each.sha256 != command.sha256
         )
@@ -136,11 +134,11 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     )
     credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256))
     table.put(Identity(before.name, before.grants, catalog.next_serial(), credentials, expired))
-    _changed(catalog)
+    access_changed(catalog)
     return 0
 
 
-def _ending_by(credential: Credential, end_ms: int) -> Credential:
+def ending_by(credential: Credential, end_ms: int) -> Credential:
     """Return a credential that expires at ``end_ms`` at the latest."""
     downtime = credential.downtime
     return replace(
@@ -159,21 +157,28 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     table.drop(name)
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
-    catalog.origins.drop_outcomes(name)
+    catalog.origins.drop_outcomes({name})
     catalog.applied.has_revocation = True
-    _changed(catalog)
+    access_changed(catalog)
     before = catalog.services.instance_count
-    resources = catalog.owners.release_all(name)
+    end_resources(catalog, name, catalog.owners.resources_of(name))
+    return before - catalog.services.instance_count
+
+
+def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> None:
+    """End a revoked identity's instances, locks and sessions, and disown its other resources."""
+    for resource in resources:
+        catalog.owners.release(resource)
     for kind, resource_id in resources:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
         elif service := catalog.services.by_name.get(kind):
             remove(catalog, service, service[resource_id], "its identity was revoked")
-    beginning = session_of(name, "")
-    for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
-        detach(catalog, Detach(session_id))
+    for kind, resource_id in resources:
+        # A lease belongs to its instance, which another identity may have taken over.
+        if kind == SESSION and resource_id.startswith(session_of(name, "")):
+            detach(catalog, Detach(resource_id))
     overrides.drop_unused(catalog, resources)
-    return before - catalog.services.instance_count
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
@@ -189,7 +194,7 @@ def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
             generation = catalog.next_serial() if due else identity.generation
             table.put(Identity(identity.name, identity.grants, generation, left, expired))
     if _drop_idle_workloads(catalog) or is_changed:
-        _changed(catalog)  # This scans all tokens, and those of a rule expire together.
+        access_changed(catalog)  # This scans all tokens, and those of a rule expire together.
     return count
 
 
@@ -201,55 +206,12 @@ def _retained(
     return (*(each for each in recent[:-limit] if each.latest_ms > now_ms), *recent[-limit:])
 
 
-def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
-    rules, rule = catalog.identities.rules, command.trust_rule
-    if rule.name in rules:
-        if rules[rule.name].as_added == rule.as_added:
-            return 0
-        return Refused(
-            Rejected.code,
-            f"A different trust rule named {rule.name!r} already exists. Remove it first.",
-        )
-    if len(rules) >= RULES_MAX:
-        return Refused(
-            Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
-        )
-    rules[rule.name] = replace(rule, serial=catalog.next_serial())
-    _changed(catalog)
-    return 1
-
-
-def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
-    table = catalog.identities
-    if table.rules.pop(command.name, None) is None:
-        return Refused(
-            Rejected.code,
-            f"The trust rule {command.name!r} does not exist. Run 'waypost trust list'.",
-        )
-    for identity in list(table.by_name.values()):
-        if rule_name_of(identity.name) == command.name:
-            table.put(Identity(identity.name, identity.grants, catalog.next_serial()))
-            # The others keep their grace period, in which an admin can add a changed rule.
-            if not identity.credentials:
-                _end_sessions(catalog, identity.name)
-    _drop_idle_workloads(catalog)
-    catalog.applied.has_revocation = True
-    _changed(catalog)
-    return 0
-
-
-def _end_sessions(catalog: Catalog, name: str) -> None:
-    """Remove an identity's instances, except the permanent ones."""
-    for service, instance_id in catalog.owners.resources_of(name):
-        record = (catalog.service(service) or {}).get(instance_id)
-        if record is not None and record.session:
-            detach(catalog, Detach(record.session))
-
-
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table, name = catalog.identities, command.name
     if table.rules.get(command.rule.name) != command.rule:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
+    if name in table.revoked:
+        return Refused(Unavailable.code, "The identity is still being revoked. Try again.")
     if table.by_token_hash.get(command.sha256) == name:
         return 0
     if table.by_expired_hash.get(command.sha256) == name:
@@ -262,7 +224,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     older, expired = ((), ()) if before is None else (before.credentials, before.expired)
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
-    credentials = (*older, Credential(command.sha256, command.until_ms))
+    credentials = (*older, Credential(command.sha256, command.until_ms, claims=command.claims))
     table.put(Identity(name, command.grants, generation, credentials, expired))
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
@@ -311,7 +273,7 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
     table, end_ms = catalog.identities, catalog.now_ms + _LOGOUT_MS
     if (identity := table.by_name.get(command.name)) is not None:
         credentials = tuple(
-            replace(_ending_by(each, end_ms), is_logged_out=True)
+            replace(ending_by(each, end_ms), is_logged_out=True)
             if each.sha256 == command.sha256
             else each
             for each in identity.credentials
@@ -370,11 +332,12 @@ def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
         )
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced
-        _changed(catalog)
+        access_changed(catalog)
     return 0
 
 
-def _changed(catalog: Catalog) -> None:
+def access_changed(catalog: Catalog) -> None:
+    """Record that the current log entry has changed identities, tokens or trust rules."""
     catalog.identities.revision = catalog.revision
     catalog.identities.recount()
     catalog.applied.has_new_access = True

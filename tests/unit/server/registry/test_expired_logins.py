@@ -100,7 +100,7 @@ def test_revocation_after_the_expiry_is_immediate(command: RevokeIdentity | Drop
     assert not cluster.catalog.identities.by_expired_hash
 
 
-def test_removed_rule_starts_no_pause_and_keeps_permanent_instances() -> None:
+def test_removed_rule_ends_silent_and_permanent_instances_at_once() -> None:
     cluster = Cluster()
     log_in(cluster, 600)
     silence(cluster.provide("orders", 3, OWNER))
@@ -110,9 +110,8 @@ def test_removed_rule_starts_no_pause_and_keeps_permanent_instances() -> None:
     cluster.run(2)
 
     cluster.write(DropTrustRule("prod"))
-    cluster.run(9)
 
-    assert (cluster.registered("orders"), cluster.registered("db")) == (0, 1)
+    assert (cluster.registered("orders"), cluster.registered("db")) == (0, 0)
 
 
 def test_expired_tokens_and_their_identities_are_forgotten() -> None:

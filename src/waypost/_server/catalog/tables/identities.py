@@ -13,6 +13,7 @@ from waypost._protocol.commands import (
     ExpireCredentials,
     LogIn,
     MarkRestored,
+    PurgeRevoked,
     PutIdentity,
     PutTrustRule,
     RaiseVersion,
@@ -42,6 +43,7 @@ _INTERNAL_COMMANDS: Final = frozenset(
         ReapCheck,
         ReportCheck,
         LogIn,
+        PurgeRevoked,
         ExpireCredentials,
         RaiseVersion,
         MarkRestored,
@@ -85,6 +87,7 @@ class IdentityTable:
         "next_end_ms",
         "next_forget_ms",
         "revision",
+        "revoked",
         "rules",
         "tokens_by_rule",
     )
@@ -94,6 +97,8 @@ class IdentityTable:
         self.by_token_hash: dict[bytes, str] = {}
         self.by_expired_hash: dict[bytes, str] = {}
         self.rules: dict[str, TrustRule] = {}
+        self.revoked: set[str] = set()
+        """The names of the identities with ``is_revoked``."""
         self.identities_by_rule: Counter[str] = Counter()
         self.tokens_by_rule: Counter[str] = Counter()
         self.is_enforced = False
@@ -112,6 +117,8 @@ class IdentityTable:
         """Add an identity, replacing any identity with the same name."""
         self.drop(identity.name)
         self.by_name[identity.name] = identity
+        if identity.is_revoked:
+            self.revoked.add(identity.name)
         for credential in identity.credentials:
             self.by_token_hash[credential.sha256] = identity.name
         for credential in identity.expired:
@@ -120,6 +127,7 @@ class IdentityTable:
 
     def drop(self, name: str) -> None:
         if (before := self.by_name.pop(name, None)) is not None:
+            self.revoked.discard(name)
             for credential in before.credentials:
                 del self.by_token_hash[credential.sha256]
             for credential in before.expired:

@@ -118,13 +118,6 @@ class OwnerTable:
             if not self._by_kind[tenant, kind]:
                 del self._by_kind[tenant, kind]
 
-    def release_all(self, name: str) -> list[Resource]:
-        """Remove all of an identity's resources from the table, and return their keys."""
-        resources = self.resources_of(name)
-        for resource in resources:
-            self.release(resource)
-        return resources
-
     def overrun(self, name: str, quota: Quota) -> Refused | None:
         """Return a refusal if an identity or its tenant already uses more than it may."""
         tenant = tenant_of(name)

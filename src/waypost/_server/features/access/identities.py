@@ -14,6 +14,7 @@ from waypost._protocol.commands import (
     Command,
     DropTrustRule,
     FinishRotation,
+    PurgeRevoked,
     PutIdentity,
     PutInvite,
     PutTrustRule,
@@ -31,7 +32,8 @@ from waypost._protocol.identities import (
     validate_identity_name,
 )
 from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
-from waypost._protocol.wire import AccessRequest, AccessState, IdentityView, encode
+from waypost._protocol.wire import AccessRequest, AccessState, Ended, IdentityView, encode
+from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
@@ -39,6 +41,7 @@ from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected
 
 INVITE_MS: Final = 3_600_000
@@ -70,7 +73,7 @@ class IdentityOperations:
         if principal is not None:
             principal.refresh()
         self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
-        outcome, sent_to, keys_failure = 0, list[str](), ""
+        outcome, sent_to, keys_failure, ended = 0, list[str](), "", Ended()
         match request.operation:
             case "list":
                 pass
@@ -83,9 +86,13 @@ class IdentityOperations:
             case "invite" | "rotate-secret" | "finish-rotation":
                 sent_to = await self._change_trust(request)
             case "trust":
-                outcome, keys_failure = await self._trust(request.rule)
+                # Add the rule even if its keys cannot be loaded, as the issuer may start later.
+                rule = self._checked_rule(request.rule)
+                command = PutTrustRule(rule, request.replaces)
+                outcome, ended = await self._change_rule(rule.name, command)
+                keys_failure = await self._issuers.load(rule)
             case "distrust":
-                await self._commit(DropTrustRule(request.name))
+                outcome, ended = await self._change_rule(request.name, DropTrustRule(request.name))
             case "allow" | "rotate" | "revoke":
                 outcome = await self._commit(
                     _command_of(request, has_operators=bool(node.fingerprint))
@@ -108,6 +115,7 @@ class IdentityOperations:
             node.native_addresses or tuple(filter(None, [node.settings.address])),
             [rule.as_added for _, rule in sorted(table.rules.items())],
             keys_failure,
+            ended,
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
@@ -125,8 +133,7 @@ class IdentityOperations:
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         return trail.access_log(since) if of_this_node else trail.lines(since)
 
-    async def _trust(self, rule: TrustRule | None) -> tuple[int, str]:
-        """Add a rule even if its keys cannot be loaded, because the issuer may start later."""
+    def _checked_rule(self, rule: TrustRule | None) -> TrustRule:
         if rule is None:
             raise Invalid("The request has no trust rule. Set the field 'rule'.", field="rule")
         validate_trust_rule(rule)
@@ -135,7 +142,28 @@ class IdentityOperations:
         # Otherwise, an admin could make the nodes send any file, such as the secret, to any host.
         if rule.token_file:
             _require_operator("make the nodes send a file to an issuer")
-        return await self._commit(PutTrustRule(rule)), await self._issuers.load(rule)
+        return rule
+
+    async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
+        """Commit a command, and remove the resources of the identities that it revokes."""
+        node, before = self._node, dict[str, tuple[Identity, int, int]]()
+        async for identity in cooperatively(list(node.catalog.identities.by_name.values())):
+            if rule and rule_name_of(identity.name) == rule:
+                owners, name = node.catalog.owners, identity.name
+                locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
+                before[name] = identity, owners.total_of(name).instances, locks
+        outcome = await self._commit(command)
+        while node.catalog.identities.revoked:
+            unwrap((await self._registry.write_as_node([PurgeRevoked()])).outcomes[0])
+        table = node.catalog.identities
+        gone = [counts for name, counts in before.items() if name not in table.by_name]
+        tokens = (token for identity, _, _ in before.values() for token in identity.credentials)
+        return outcome, Ended(
+            identities=len(gone),
+            tokens=sum(token.sha256 not in table.by_token_hash for token in tokens),
+            instances=sum(instances for _, instances, _ in gone),
+            lock_sessions=sum(locks for _, _, locks in gone),
+        )
 
     # Changing the security mode
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from waypost._protocol.claims import select_claims
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import JWT_CHARS_MAX, Mismatch, TrustRule, match_claims
+from waypost._protocol.trust_rules import JWT_CHARS_MAX, Match, Mismatch, TrustRule, match_claims
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
@@ -57,8 +57,8 @@ class TrustedIssuers:
         node.on_tick.append(self._tick)
         node.problems.add(self._problems, is_private=True)
 
-    async def verify(self, text: str, sender: str) -> tuple[TrustRule, str, str]:
-        """Return the first rule, by name, that accepts a JWT, with the subject and its ``{name}``.
+    async def verify(self, text: str, sender: str) -> tuple[TrustRule, Match]:
+        """Return the first rule, by name, that accepts a JWT, and the matched claims.
 
         Raises:
             Unauthenticated: No rule accepts the JWT.
@@ -92,7 +92,7 @@ class TrustedIssuers:
         for _, rule in rules:
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
                 continue
-            match = match_claims(rule, select_claims(claims, dict(rule.claims)))
+            match = match_claims(rule, select_claims(claims, ["sub", *dict(rule.claims)]))
             if isinstance(match, Mismatch):
                 continue
             name = match.name
@@ -106,7 +106,7 @@ class TrustedIssuers:
                         callback(f"{name}@{rule.name}")
             else:
                 failures[key] -= 1
-                return rule, subject, name
+                return rule, match
         raise refusal
 
     async def load(self, rule: TrustRule) -> str:

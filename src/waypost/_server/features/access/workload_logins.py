@@ -5,6 +5,9 @@ in one period receive the same token, which is derived from the cluster secret. 
 them writes to the log, so the stored state does not grow with the number of replicas or logins.
 A Consul client receives its own token instead, because it logs out when it stops.
 
+A token records the claims that its rule has accepted, so that a change of the rule can end the
+tokens of one subject and keep those of another subject with the same name.
+
 A node without a quorum cannot store a token, but no token expires there either. The node therefore
 returns the subject's latest shared token, so that workloads can still start and read.
 """
@@ -13,9 +16,10 @@ import hmac
 import secrets
 from typing import Final
 
+from waypost._protocol.claims import Claims
 from waypost._protocol.commands import EndLogin, LogIn
 from waypost._protocol.credentials import SECRET_BYTES
-from waypost._protocol.identities import sha256_of, token_of
+from waypost._protocol.identities import Credential, sha256_of, token_of
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import (
     RENEWAL_GRACE_MS,
@@ -23,7 +27,7 @@ from waypost._protocol.trust_rules import (
     grants_for,
     rule_name_of,
 )
-from waypost._protocol.wire import LoginToken
+from waypost._protocol.wire import LoginToken, encode
 from waypost._server.catalog.identities import identity_shortage, login_shortage, token_shortage
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo
@@ -36,6 +40,13 @@ from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
 _PERIODS: Final = 3
 """The number of periods in a lifetime. A token therefore lasts at least two thirds of it."""
+RECORDED_BYTES_MAX: Final = 1_024
+"""The maximum size of the claims that a token records. A GitHub workflow needs about 200."""
+SEPARATE_TOKENS_MAX: Final = 32
+"""The number of tokens from which an identity's subjects share one that records no claims.
+
+Any number of subjects can therefore have the same name.
+"""
 
 
 def current_workload() -> Principal | None:
@@ -74,13 +85,17 @@ class WorkloadLogins:
         # A renewal counts toward its identity, so a forger at the same address cannot block it.
         known = client.principal
         sender = known.identity.name if known and known.has_token else network_of(client.address)
-        rule, subject, name = await self.issuers.verify(text, sender)
+        rule, (name, claims) = await self.issuers.verify(text, sender)
         node, identity = self._node, f"{name}@{rule.name}"
+        subject, stored = str(claims["sub"]), node.catalog.identities.by_name.get(identity)
+        is_crowded = stored is not None and len(stored.credentials) >= SEPARATE_TOKENS_MAX
+        if len(encode(claims)) > RECORDED_BYTES_MAX or (is_shared and is_crowded):
+            claims = {}
         now_ms = node.writes.cluster_ms(node.clock())
-        if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity)):
+        if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity, claims)):
             token, until_ms = latest, now_ms + RENEWAL_GRACE_MS
         elif is_shared:
-            token, until_ms = self._shared_token(rule, identity, now_ms)
+            token, until_ms = self._shared_token(rule, identity, claims, now_ms)
         else:
             token, until_ms = token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
         if sha256_of(token) not in node.catalog.identities.by_token_hash:
@@ -89,7 +104,7 @@ class WorkloadLogins:
                 raise Rejected(why)
             grants = grants_for(rule, name)
             command = LogIn(
-                identity, subject, rule, grants, sha256_of(token), until_ms, client.address
+                identity, subject, rule, grants, sha256_of(token), until_ms, client.address, claims
             )
             unwrap((await self._registry.write_as_node([command])).outcomes[0])
         client.note("jwt-log-in", subject, by=identity)
@@ -101,9 +116,9 @@ class WorkloadLogins:
         if principal is None:
             raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
         name = principal.identity.name
-        if (rule := self._node.catalog.identities.rules.get(rule_name_of(name))) is not None:
-            shared, _ = self._shared_token(rule, name, principal.until_ms - _span_ms(rule))
-            if sha256_of(shared) == principal.sha256:
+        rule = self._node.catalog.identities.rules.get(rule_name_of(name))
+        for each in principal.identity.credentials:
+            if rule and each.sha256 == principal.sha256 and self._token_if_shared(rule, name, each):
                 raise Denied("Other replicas share this token. Use 'waypost revoke' to end it.")
         done = await self._registry.write([EndLogin(name, principal.sha256)])
         unwrap(done.outcomes[0])
@@ -116,21 +131,26 @@ class WorkloadLogins:
             if (why := identity_shortage(table, rule) or token_shortage(table, rule))
         ]
 
-    def _latest_token(self, rule: TrustRule, name: str) -> str:
-        """Return the newest shared token of an identity in the catalog, or "" if it has none."""
+    def _latest_token(self, rule: TrustRule, name: str, claims: Claims) -> str:
+        """Return the newest shared token of a subject in the catalog, or "" if it has none."""
         identity = self._node.catalog.identities.by_name.get(name)
-        for credential in reversed(identity.credentials if identity else ()):
-            token, _ = self._shared_token(rule, name, credential.until_ms - _span_ms(rule))
-            if sha256_of(token) == credential.sha256:
+        for each in reversed(identity.credentials if identity else ()):
+            if each.claims in (claims, {}) and (token := self._token_if_shared(rule, name, each)):
                 return token
         return ""
 
-    def _shared_token(self, rule: TrustRule, identity: str, now_ms: int) -> tuple[str, int]:
+    def _token_if_shared(self, rule: TrustRule, name: str, stored: Credential) -> str:
+        token, _ = self._shared_token(rule, name, stored.claims, stored.until_ms - _span_ms(rule))
+        return token if sha256_of(token) == stored.sha256 else ""
+
+    def _shared_token(
+        self, rule: TrustRule, identity: str, claims: Claims, now_ms: int
+    ) -> tuple[str, int]:
         """Return the token of the current period, and the cluster time at which it expires."""
         keys, period_ms = self._node.operator_keys, rule.lifetime_ms // _PERIODS
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
         until_ms = now_ms // period_ms * period_ms + _span_ms(rule)
         # The rule and its serial are part of the input, so a revoked token is never issued again.
-        message = f"workload token {identity} {until_ms} {rule!r}".encode()
+        message = f"workload token {identity} {until_ms} {rule!r} {sorted(claims.items())}".encode()
         return token_of(hmac.digest(keys[0], message, "sha256")), until_ms

@@ -24,6 +24,7 @@ from waypost._protocol.commands import (
     PutCheck,
     PutIdentity,
     PutNode,
+    PutTrustRule,
     ReportCheck,
     RevokeIdentity,
     SetAccess,
@@ -63,7 +64,14 @@ _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
 _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
 _VERSION_BYTES: Final = 8
-_REVOKING: Final = (AddCredential, DropTrustRule, PutIdentity, RevokeIdentity, SetAccess)
+_REVOKING: Final = (
+    AddCredential,
+    DropTrustRule,
+    PutIdentity,
+    PutTrustRule,
+    RevokeIdentity,
+    SetAccess,
+)
 """The commands that can end a token's access to data that an agent has cached."""
 
 

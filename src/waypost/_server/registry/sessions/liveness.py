@@ -18,6 +18,7 @@ from waypost._protocol.commands import (
     Expire,
     ExpireCredentials,
     Outcome,
+    PurgeRevoked,
     Suspect,
     Sweep,
     encode_part,
@@ -140,9 +141,13 @@ class Liveness:
         if writes.leads:
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
-            if catalog.services.orphan_count and now_ns - self._swept_ns >= SWEEP_NS:
+            is_due = now_ns - self._swept_ns >= SWEEP_NS
+            if is_due and catalog.services.orphan_count:
                 self._swept_ns = now_ns
                 self._propose(Sweep())
+            if is_due and catalog.identities.revoked:  # The request that began it may have failed.
+                self._swept_ns = now_ns
+                self._propose(PurgeRevoked())
             self._expire_credentials(now_ns)
         reports: list[Command] = [*self.pause.take_reports(), *self.pause.logins.take_reports()]
         for start in range(0, len(reports), REPORTS_PER_WRITE):

@@ -35,6 +35,7 @@ _ESSENTIAL: Final = (
     commands.LogIn,
     commands.LogOut,
     commands.MarkRestored,
+    commands.PurgeRevoked,
     commands.ReapCheck,
     commands.ReportCheck,
     commands.ReportRefusal,

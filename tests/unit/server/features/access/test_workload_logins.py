@@ -118,7 +118,7 @@ async def test_workload_registers_its_name_and_renews_its_token(
         later_ms = principal.until_ms + rule.lifetime_ms
 
         monkeypatch.setattr(
-            WorkloadLogins, "_shared_token", lambda a, b, c, _: shared_token(a, b, c, later_ms)
+            WorkloadLogins, "_shared_token", lambda *args: shared_token(*args[:-1], later_ms)
         )
         await wait_until(lambda: principal.until_ms > later_ms, "the token is renewed")
 

@@ -1,0 +1,169 @@
+"""Apply the commands that add, change and remove trust rules.
+
+A rule can have thousands of identities, which own too much to remove in one log entry. A command
+therefore ends all of their tokens at once, marks them as revoked, and leaves most of their
+resources to ``PurgeRevoked``.
+
+Invariant: every valid token of a workload has claims that its current rule accepts.
+"""
+
+from itertools import chain, islice
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from waypost._protocol.claims import Claims
+from waypost._protocol.commands import (
+    DropTrustRule,
+    ExpireCredentials,
+    Outcome,
+    PurgeRevoked,
+    PutTrustRule,
+    Refused,
+)
+from waypost._protocol.identities import Credential, Identity
+from waypost._protocol.trust_rules import (
+    RULES_MAX,
+    Match,
+    Mismatch,
+    TrustRule,
+    can_have_name,
+    grants_for,
+    match_claims,
+    rule_name_of,
+)
+from waypost._server.catalog.identities import (
+    access_changed,
+    end_resources,
+    ending_by,
+    expire_credentials,
+)
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import SESSION
+from waypost.errors import Invalid, Rejected
+
+PURGE_MAX: Final = 500
+"""The number of resources and identities that one command removes, in about 10 ms."""
+
+
+def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
+    rules, rule = catalog.identities.rules, command.trust_rule
+    before = rules.get(rule.name)
+    if before is not None and before.as_added == rule.as_added:
+        return 0
+    if before is not None and not command.replaces:
+        return Refused(
+            Rejected.code,
+            f"A different trust rule named {rule.name!r} already exists. To change it, pass "
+            "--replace and list all of its options.",
+        )
+    if before is None and len(rules) >= RULES_MAX:
+        return Refused(
+            Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
+        )
+    rules[rule.name] = replace(rule, serial=catalog.next_serial())
+    if before is not None:
+        for identity in _identities_of(catalog, rule.name):
+            catalog.identities.put(_under_new_rule(catalog, identity, before, rule))
+        if _conditions(before) != _conditions(rule):
+            expire_credentials(catalog, ExpireCredentials())
+        purge_revoked(catalog, PurgeRevoked())
+    access_changed(catalog)
+    return 1
+
+
+def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
+    if catalog.identities.rules.pop(command.name, None) is None:
+        return Refused(
+            Rejected.code,
+            f"The trust rule {command.name!r} does not exist. Run 'waypost trust list'.",
+        )
+    for identity in _identities_of(catalog, command.name):
+        catalog.identities.put(_revoked(catalog, identity))
+    purge_revoked(catalog, PurgeRevoked())
+    catalog.applied.has_revocation = True
+    access_changed(catalog)
+    return 0
+
+
+def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
+    table, room, purged = catalog.identities, PURGE_MAX, set[str]()
+    for name in sorted(table.revoked):
+        owned = catalog.owners.resources_of(name)
+        # Sessions come last, because ending one would remove all of its instances at once.
+        ordered = chain(
+            (each for each in owned if each[0] != SESSION),
+            (each for each in owned if each[0] == SESSION),
+        )
+        resources = list(islice(ordered, room))
+        end_resources(catalog, name, resources)
+        catalog.applied.has_revocation = True
+        if len(resources) == len(owned):
+            table.drop(name)
+            purged.add(name)
+        if (room := room - len(resources) - 1) <= 0:
+            break
+    catalog.origins.drop_outcomes(purged)
+    if purged and not table.revoked:  # This scans all tokens and connections, so do it only once.
+        access_changed(catalog)
+    return 0
+
+
+def _identities_of(catalog: Catalog, rule: str) -> list[Identity]:
+    identities = catalog.identities.by_name.values()
+    return [each for each in identities if rule_name_of(each.name) == rule and not each.is_revoked]
+
+
+def _revoked(catalog: Catalog, identity: Identity) -> Identity:
+    return Identity(identity.name, identity.grants, catalog.next_serial(), is_revoked=True)
+
+
+def _conditions(rule: TrustRule) -> object:
+    """Return the fields, other than the issuer, that decide whether claims match a rule."""
+    return rule.audience, rule.claims, rule.lowercases_name
+
+
+def _under_new_rule(
+    catalog: Catalog, identity: Identity, before: TrustRule, rule: TrustRule
+) -> Identity:
+    """Return an identity with the grants of its changed rule, and the tokens that it still accepts.
+
+    If a token's claims do not suffice to decide, the token expires, so that its holder logs in
+    again and keeps its instances. An identity is revoked if the rule refuses all of its tokens.
+    """
+    name = identity.name.partition("@")[0]
+    if rule.issuer != before.issuer or not can_have_name(rule, name):
+        return _revoked(catalog, identity)
+    try:
+        grants = identity.grants if rule.grants == before.grants else grants_for(rule, name)
+    except Invalid:  # The name makes a grant too long.
+        return _revoked(catalog, identity)
+
+    def reviewed(tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
+        verdicts = ((each, _verdict(rule, name, each.claims)) for each in tokens)
+        return tuple(
+            each
+            if verdict == "accepted" and rule.audience == before.audience
+            else ending_by(each, catalog.now_ms)
+            for each, verdict in verdicts
+            if verdict != "refused"
+        )
+
+    valid, expired = identity.credentials, identity.expired
+    if _conditions(before) != _conditions(rule) and (valid or expired):
+        valid, expired = reviewed(valid), reviewed(expired)
+        if not (valid or expired):
+            return _revoked(catalog, identity)
+    return Identity(identity.name, grants, catalog.next_serial(), valid, expired)
+
+
+def _verdict(
+    rule: TrustRule, name: str, claims: Claims
+) -> Literal["accepted", "refused", "unknown"]:
+    """Compare a token's claims with a rule that may need others, or other items of a list."""
+    match match_claims(rule, claims):
+        case Match(new_name):
+            return "accepted" if new_name == name else "refused"
+        case Mismatch(unmet):
+            is_known = any(isinstance(claims.get(claim), str) for claim, _ in unmet)
+            return "refused" if is_known else "unknown"

@@ -1,0 +1,245 @@
+"""Tests for changing and removing trust rules."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import waypost
+from tests.support.agents import running
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import administer, allow, connection_string_for
+from tests.support.waiting import wait_until
+from tests.unit.server.catalog.feed import Feed, instance
+from tests.unit.server.features.access.test_workload_logins import (
+    KEY,
+    RULE,
+    jwks,
+    log_in,
+    signed,
+    with_jwt,
+)
+from waypost._client.admin import read_status
+from waypost._client.registry import core_of
+from waypost._protocol.claims import Claims
+from waypost._protocol.commands import (
+    ActFor,
+    Attach,
+    DropTrustRule,
+    LogIn,
+    Outcome,
+    PurgeRevoked,
+    PutTrustRule,
+    Refused,
+    Register,
+)
+from waypost._protocol.identities import Grants
+from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.wire import Ended
+from waypost._server.catalog import trust_rules
+from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.features.access import workload_logins
+from waypost._server.registry.sessions import liveness
+from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    async with running_server(secured_config(tmp_path / "node"), dns_port=0) as server:
+        yield server
+
+
+@pytest.fixture
+def rule(tmp_path: Path) -> TrustRule:
+    (tmp_path / "jwks").write_text(jwks(KEY))
+    return replace(RULE, jwks_file=str(tmp_path / "jwks"))
+
+
+async def change(node: LocalServer, rule: TrustRule, **changes: Any) -> Ended:
+    return (await administer(node, "trust", rule=replace(rule, **changes), replaces=True)).ended
+
+
+def store_login(feed: Feed, name: str, claims: Claims) -> Outcome:
+    rule, token = feed.catalog.identities.rules["prod"], b"%d" % feed.catalog.revision
+    return feed.apply(LogIn(name, "", rule, Grants(), token, 2**50, "", claims=claims))[0]
+
+
+def provide(feed: Feed, name: str, count: int) -> None:
+    """Register instances with one session."""
+    author = ActFor(name, feed.catalog.identities.by_name[name].generation, "", "")
+    session = session_of(name, "s")
+    instances = (Register(instance(f"{name}-{number}"), session) for number in range(count))
+    feed.apply(author, Attach(session, "node", 10_000, 1_000), *instances)
+
+
+async def test_running_workload_follows_the_new_grants(
+    node: LocalServer, rule: TrustRule, tmp_path: Path
+) -> None:
+    await change(node, rule)
+    wider = replace(rule.grants, register=("{name}", "{name}-admin"))
+    with pytest.raises(Rejected, match="--replace"):
+        await administer(node, "trust", rule=replace(rule, grants=wider))
+    async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+        connection = core_of(registry).channel.connection
+
+        assert await change(node, rule, grants=wider) == Ended()
+        await registry.register("orders-admin", host="127.0.0.1", port=80, wait=True)
+        assert await change(node, rule) == Ended()
+        with pytest.raises(Denied):
+            await registry.register("orders-admin", host="127.0.0.1", port=81, wait=True)
+
+        assert node.node.catalog.service("orders")
+        assert core_of(registry).channel.connection is connection
+
+
+async def test_narrowed_claim_ends_only_the_subjects_that_no_longer_match(
+    node: LocalServer, rule: TrustRule
+) -> None:
+    await change(node, rule, claims=(("sub", "{name}:*"),))
+    kept, *lost = [
+        connection_string_for(node, (await log_in(node, signed(sub=subject))).token)
+        for subject in ("orders:main", "orders:fork", "pay:fork")
+    ]
+
+    assert await change(node, rule, claims=(("sub", "{name}:main"),)) == Ended(1, 2)
+
+    await read_status(kept)
+    for each in lost:
+        with pytest.raises(Unauthenticated, match="revoked"):
+            await read_status(each)
+    assert list(node.node.catalog.identities.by_name) == ["orders@prod"]
+
+
+async def test_token_without_the_new_claim_must_log_in_again(
+    node: LocalServer, rule: TrustRule, tmp_path: Path
+) -> None:
+    await change(node, rule)
+    other = connection_string_for(node, (await log_in(node, signed(team="b"))).token)
+    async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed(team="a"))) as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+
+        ended = await change(node, rule, claims=(*rule.claims, ("team", "a")))
+
+        assert ended.tokens
+        assert not ended.instances
+        with pytest.raises(Unauthenticated, match="expired"):
+            await read_status(other)
+        await wait_until(lambda: node.node.catalog.identities.by_token_hash, "the client logs in")
+        assert node.node.catalog.service("orders")
+
+
+async def test_any_number_of_subjects_can_share_a_name(
+    node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workload_logins, "SEPARATE_TOKENS_MAX", 2)
+    await change(node, rule, claims=(("sub", "{name}:*"),))
+
+    for subject in "x" * workload_logins.RECORDED_BYTES_MAX, *"abcdef":
+        await log_in(node, signed(sub=f"orders:{subject}"))
+
+    tokens = node.node.catalog.identities.by_name["orders@prod"].credentials
+    assert [each.claims for each in tokens if each.claims] == [{"sub": "orders:a"}]
+    assert len(tokens) <= 3  # A period may end between two logins.
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ({"lifetime_ms": 5_000, "jwks_file": "/keys"}, "valid"),
+        ({"claims": (("node", "{name}"), ("sub", "s*"))}, "valid"),
+        ({"claims": (("node", "{name}"), ("groups", "other"))}, "expired"),
+        ({"audience": "other"}, "expired"),
+        ({"claims": (("new", "a"), ("node", "{name}"), ("sub", "other"))}, "revoked"),
+        ({"claims": (("sub", "{name}"),)}, "revoked"),
+        ({"claims": (("sub", "*"),), "grants": Grants()}, "revoked"),
+        ({"issuer": "https://other.invalid"}, "revoked"),
+        ({"grants": Grants(register=("{name}",))}, "revoked"),
+        ({"grants": Grants(keys=("k" * 506 + "{name}",))}, "revoked"),
+    ],
+)
+def test_change_keeps_only_the_tokens_that_are_known_to_match(
+    changes: dict[str, Any], state: str
+) -> None:
+    feed, name = Feed(), "m1.example@prod"
+    claims = ("groups", "ops"), ("node", "{name}")
+    rule = replace(RULE, claims=claims, grants=Grants(agent=("{name}",)))
+    feed.one(PutTrustRule(rule))
+    store_login(feed, name, {"sub": "s", "groups": ("ops",), "node": "m1.example"})
+    provide(feed, name, 1)
+    feed = Feed(load(dump(feed.catalog)))
+
+    feed.one(PutTrustRule(replace(rule, **changes), replaces=True))
+
+    table = feed.catalog.identities
+    assert bool(table.by_token_hash) == (state == "valid")
+    assert bool(table.by_expired_hash) == (state == "expired")
+    assert bool(feed.catalog.service("orders")) == (state != "revoked")
+
+
+async def test_removal_ends_instances_and_locks_also_behind_an_agent(
+    node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trust_rules, "PURGE_MAX", 1)
+    await change(node, rule, grants=replace(rule.grants, keys=("locks/",)))
+    token, own = (await log_in(node, signed())).token, await allow(node, "m1", agent=("m1",))
+    async with running(connection_string_for(node, own)) as agent:
+        await agent.wait_for_sync()
+        await agent.register("orders", token=token)
+        await agent.register("m1", token=own)
+        session = (await agent.put("session/create", {}, token=token)).json()["ID"]
+        assert (await agent.put(f"kv/locks/a?acquire={session}", token=token)).json()
+
+        assert (await administer(node, "distrust", "prod")).ended == Ended(1, 1, 1, 1)
+
+        catalog = node.node.catalog
+        assert (len(catalog.lock_sessions), catalog.service("orders")) == (0, None)
+        # The agent repeats its whole journal when the registry has lost its machine.
+        await change(node, rule)
+        operator = await allow(node, "ann", admin=True)
+        await agent.put("catalog/deregister", {"Node": "m1"}, token=operator)
+        await wait_until(lambda: catalog.service("m1"), "the agent has repeated its journal")
+        assert not catalog.service("orders")
+
+
+def test_large_removal_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trust_rules, "PURGE_MAX", 10)
+    feed = Feed()
+    feed.one(PutTrustRule(RULE))
+    for name in "b@prod", "a@prod":
+        store_login(feed, name, {})
+        provide(feed, name, 15)
+
+    feed.one(DropTrustRule("prod"))
+
+    assert not feed.catalog.identities.by_token_hash
+    assert feed.catalog.services.instance_count == 20
+    feed.one(PutTrustRule(RULE))
+    refusal = store_login(feed, "b@prod", {})
+    assert isinstance(refusal, Refused)
+    assert refusal.code == Unavailable.code
+    restarted = Feed(load(dump(feed.catalog)))
+    for _ in range(3):
+        for each in feed, restarted:
+            each.one(PurgeRevoked())
+        assert list(dump(restarted.catalog)) == list(dump(feed.catalog))
+    catalog = feed.catalog
+    assert (catalog.identities.by_name, catalog.owners.owned, len(catalog.sessions)) == ({}, {}, 0)
+    assert store_login(feed, "b@prod", {}) == 0
+
+
+async def test_leader_finishes_a_removal_whose_request_has_failed(
+    node: LocalServer, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trust_rules, "PURGE_MAX", 1)
+    monkeypatch.setattr(liveness, "SWEEP_NS", 0)
+    await change(node, rule)
+    async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
+        await registry.register("orders", host="127.0.0.1", port=80, wait=True)
+
+        await node.registry.write_as_node([ActFor("operator", 0, "", ""), DropTrustRule("prod")])
+
+        await wait_until(lambda: not node.node.catalog.identities.by_name, "the identity is gone")
