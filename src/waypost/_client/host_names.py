@@ -99,10 +99,12 @@ class HostNames:
 
         Return False if the lookup has no result yet because it was queued behind other lookups.
         """
+        return self.is_loaded(host) or await self._result(host) is not None
+
+    def is_loaded(self, host: str) -> bool:
+        """Return True if a host needs no lookup, or if its first lookup has finished."""
         name = self._names.get(host)
-        if is_ip_address(host) or (name is not None and name.result is not None):
-            return True
-        return await self._result(host) is not None
+        return is_ip_address(host) or (name is not None and name.result is not None)
 
     async def _result(self, host: str) -> _Result | None:
         loop = asyncio.get_running_loop()

@@ -26,10 +26,10 @@ from waypost._protocol.health_checks import (
     agent_of,
     cut_output,
 )
-from waypost._server.agent.slots import Slots
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
+from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, in_turns, tenant_of
 from waypost._server.transport.dialer import COUNTED_S, Dialer
 

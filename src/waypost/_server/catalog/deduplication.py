@@ -12,8 +12,8 @@ refused. A window expires when its client has stopped writing, and a client with
 treated as new.
 
 A window holds only numbers. Refusals are saved with the outcomes of multi-command writes, whose
-total size is bounded in bytes. When a table is full, an identity that dominates it loses its own
-entries, so it cannot evict those of other identities.
+total size is bounded in bytes. When a table is full, a tenant that dominates it loses its own
+entries, so it cannot evict those of other tenants. The same holds for the subjects of that tenant.
 
 Invariants:
 
@@ -31,6 +31,7 @@ import msgspec
 
 from waypost._protocol.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
+from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
 
@@ -58,9 +59,9 @@ BULK_BYTES_MAX: Final = 32 << 20
 _BULK_WRITE_BYTES: Final = 128
 """The approximate memory overhead of one saved write, which counts toward ``BULK_BYTES_MAX``."""
 _DOMINANT_SHARE: Final = 8
-"""An identity dominates a table if it has the most entries, and more than 1/8 of the table.
+"""A party dominates a table if it has the most entries, and more than 1/8 of the table.
 
-Below that share, the oldest entries of all identities are old enough to be evicted.
+Below that share, the oldest entries of all parties are old enough to be evicted.
 """
 _BULK_WRITE: Final = 8
 """The overhead of saving one multi-command write, measured in outcomes.
@@ -306,12 +307,21 @@ def _identity_of(client: str) -> str:
 def _oldest(
     table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
 ) -> list[_Key]:
-    """Return the keys to evict, which are those of the dominant identity if there is one."""
+    """Return the keys to evict, which are those of the dominant party if there is one."""
     keys: Iterable[_Key] = table
-    most, identity = max(zip(usage.values(), usage, strict=True), default=(0, ""))
-    if most * _DOMINANT_SHARE > usage.total():
-        keys = (key for key in table if identity_of(key) == identity)
+    by_tenant = Counter[str]()
+    for identity, size in usage.items():
+        by_tenant[tenant_of(identity)] += size
+    if (tenant := _dominant(by_tenant)) is not None:
+        own = Counter({name: size for name, size in usage.items() if tenant_of(name) == tenant})
+        evicted = own.keys() if (subject := _dominant(own)) is None else {subject}
+        keys = (key for key in table if identity_of(key) in evicted)
     return list(islice(keys, len(table) // _FORGOTTEN_SHARE or 1))
+
+
+def _dominant(usage: Counter[str]) -> str | None:
+    most, party = max(zip(usage.values(), usage, strict=True), default=(0, ""))
+    return party if most * _DOMINANT_SHARE > usage.total() else None
 
 
 def _too_old(origin: Origin, part: list[Command]) -> list[Outcome]:

@@ -6,18 +6,21 @@ name can change its addresses at any time, so even an admin's check does not fol
 name to this node's loopback interface.
 
 The number of connections per address is limited, so that many checks with the same target cannot
-flood it. Loopback is exempt, because local programs could only flood their own machine.
+flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
+share that limit and the threads for name lookups, so that none can block the checks of another.
 """
 
 import asyncio
 import contextlib
 import socket
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
+from contextvars import ContextVar
 from typing import Final, TypeVar
 
-from waypost._client.host_names import HostNames, try_each
+from waypost._client.host_names import LOOKUP_TIMEOUT_S, THREADS_MAX, HostNames, try_each
 from waypost._protocol.ip import Address, is_loopback, read_address
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.errors import Rejected
 
@@ -37,6 +40,8 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
+DIALS_FOR: Final = ContextVar("dials_for", default="")
+"""The account on whose behalf the current task connects, or "" if it needs no share."""
 
 _T = TypeVar("_T")
 
@@ -60,7 +65,8 @@ class Dialer:
         self._own_names = own_names
         self.allowed = allowed or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True)
-        self._counted: Counter[Address | None] = Counter()
+        self._lookups = Slots(SharedLimit(THREADS_MAX))
+        self._counted: dict[Address | None, SharedLimit] = {}
         """The number of open or recent connections per address. See ``COUNTED_S``."""
 
     async def load_names(self, host: str, registered_from: str) -> None:
@@ -72,12 +78,25 @@ class Dialer:
             NotDialled: The lookups of other names have delayed a lookup beyond its timeout.
         """
         for name in (host,) if registered_from in ("", ANYWHERE) else (host, registered_from):
-            if not await self._names.load(name):
+            if not await self._load(name):
                 raise NotDialled(
                     f"This node has too many pending lookups to look up {name}. Check the name "
                     "server, or register IP addresses.",
                     is_busy=True,
                 )
+
+    async def _load(self, name: str) -> bool:
+        if not (account := DIALS_FOR.get()) or self._names.is_loaded(name):
+            return await self._names.load(name)
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                await self._lookups.take(account)
+        except TimeoutError:
+            return False
+        try:
+            return await self._names.load(name)
+        finally:
+            self._lookups.release(account)
 
     async def dial(
         self,
@@ -166,24 +185,26 @@ class Dialer:
         if is_loopback(address):
             return await talk(address)
         # Normalize the address, so that different notations of it share one connection count.
-        target = read_address(address)
-        if self._counted[target] >= CONNECTIONS_PER_ADDRESS_MAX:
+        target, account = read_address(address), DIALS_FOR.get()
+        counted = self._counted.setdefault(target, SharedLimit(CONNECTIONS_PER_ADDRESS_MAX))
+        if counted.total >= CONNECTIONS_PER_ADDRESS_MAX or (account and not counted.room(account)):
             raise NotDialled(
-                f"This node has reached its limit of {CONNECTIONS_PER_ADDRESS_MAX} connections "
-                f"per second to {address}. Use longer intervals for the checks on that address.",
+                f"This node shares {CONNECTIONS_PER_ADDRESS_MAX} connections per second to "
+                f"{address} among its tenants, and none is left for this one. Use longer intervals "
+                "for the checks on that address.",
                 is_busy=True,
             )
-        self._counted[target] += 1
+        counted.add(account)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + COUNTED_S
         try:
             return await talk(address)
         finally:
-            loop.call_at(until_s, self._uncount, target)
+            loop.call_at(until_s, self._uncount, target, account)
 
-    def _uncount(self, target: Address | None) -> None:
-        self._counted[target] -= 1
-        if not self._counted[target]:
+    def _uncount(self, target: Address | None, account: str) -> None:
+        self._counted[target].add(account, -1)
+        if not self._counted[target].total:
             del self._counted[target]
 
 

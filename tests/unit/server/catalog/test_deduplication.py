@@ -291,6 +291,15 @@ def test_many_clients_do_not_evict_those_of_another_identity() -> None:
     assert write(origins, "ann/c", 1, 3) == (1, [1])
 
 
+def test_many_subjects_do_not_evict_the_clients_of_another_tenant() -> None:
+    origins = Origins(clients_max=100)
+    write(origins, "ann/c", 1, 1)
+    for number in range(500):
+        write(origins, f"s{number}@guest/c", 1, 2)
+
+    assert write(origins, "ann/c", 1, 3) == (1, [1])
+
+
 def test_saved_outcomes_are_removed_with_their_identity() -> None:
     catalog = Catalog()
     send(catalog, "ann/c", 1, PutIdentity("pay", Grants(), b"hash"))

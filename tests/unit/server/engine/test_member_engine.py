@@ -12,6 +12,7 @@ import pytest
 from simulator.simdisk import SimDisk
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import (
+    ActFor,
     Attach,
     Command,
     Deregister,
@@ -386,6 +387,17 @@ def test_queued_write_is_charged_to_the_reserve_once() -> None:
         replica.seal(1)
 
     assert [call.args[0] for call in owner.failed.call_args_list] == [3]
+
+
+def test_subjects_share_their_rules_part_of_the_reserve() -> None:
+    replica, owner = Replica(Catalog()), Mock()
+    for request_id, name in enumerate(["a@guest"] * 3 + ["b@guest", "c@guest", "web"]):
+        write = [ActFor(name, 0), *[SetHealth("x", "1", "passing", "x" * 100)] * 100]
+        replica.offer(encode_part(write), write, owner, request_id)
+
+    Reserve(lambda size: size < 115_000).reject_others(replica)  # Twice four and a half writes
+
+    assert [call.args[0] for call in owner.failed.call_args_list] == [2, 4]
 
 
 async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:

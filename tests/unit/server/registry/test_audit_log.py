@@ -28,6 +28,7 @@ from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.audit import trail as audit_log
+from waypost._server.registry.audit.retention import copy_fairly
 from waypost._server.registry.audit.trail import AuditTrail, time_text
 from waypost.model import Instance
 
@@ -226,3 +227,14 @@ def test_flood_of_denials_does_not_displace_other_identities(
             trail.access_log("")
 
         assert b'"by":"ann"' in next(trail.access_log(""))
+
+
+def test_many_subjects_do_not_displace_the_lines_of_another_tenant(tmp_path: Path) -> None:
+    names = ["web"] * 40 + [f"s{number}@guest" for number in range(1_000)]
+    lines = [f'{{"by":"{name}","did":{number}}}\n' for number, name in enumerate(names)]
+    (tmp_path / "old").write_text("".join(lines))
+
+    with (tmp_path / "new").open("wb") as target:
+        copy_fairly([tmp_path / "old"], target, 2_000)
+
+    assert (tmp_path / "new").read_text().count("web") == 40

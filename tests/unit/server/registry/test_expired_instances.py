@@ -1,5 +1,7 @@
 """A node lists an expired instance only while it can rule out that the instance was withdrawn."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, instance
@@ -133,14 +135,17 @@ async def test_address_reused_before_a_history_gap_is_not_listed() -> None:
     assert await harness.listed() == ["free"]
 
 
+@pytest.mark.parametrize("owner", ["odd", "s{}@guest"])
 async def test_one_identity_cannot_displace_the_instances_of_another(
+    owner: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(expired_instances, "BYTES_MAX", 3_000)
     harness = ExpiryHarness()
-    for port, name in enumerate(("ann", *["odd"] * 8), 1):
+    for port, name in enumerate(("ann", *map(owner.format, range(8))), 1):
+        harness.feed.catalog.identities.rules["guest"] = Mock()
         harness.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
         generation = harness.feed.catalog.identities.by_name[name].generation
-        harness.expire(f"{name}-{port}", ActFor(name, generation), port=port)
+        harness.expire("ann-1" if port == 1 else f"odd-{port}", ActFor(name, generation), port=port)
 
     assert await harness.listed() == ["ann-1", "odd-7", "odd-8", "odd-9"]

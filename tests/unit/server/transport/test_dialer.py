@@ -12,7 +12,12 @@ from hypothesis import strategies as st
 
 from tests.support.waiting import wait_until
 from waypost._server.transport.allowed_addresses import AllowedAddresses
-from waypost._server.transport.dialer import CONNECTIONS_PER_ADDRESS_MAX, Dialer, NotDialled
+from waypost._server.transport.dialer import (
+    CONNECTIONS_PER_ADDRESS_MAX,
+    DIALS_FOR,
+    Dialer,
+    NotDialled,
+)
 from waypost.errors import Invalid
 
 EVERYWHERE = ["0.0.0.0/0", "::/0"]
@@ -173,6 +178,16 @@ async def test_connections_per_address_are_limited() -> None:
     assert "longer intervals" in busy[0]
     assert not await reached(dialer, "::ffff:10.0.0.7")
     assert await reached(dialer, "10.0.0.8") == "10.0.0.8"
+
+
+async def test_one_tenant_leaves_connections_to_an_address_for_another() -> None:
+    dialer, results = Dialer(), list[bool]()
+    for account in [*(f"s{number}@guest" for number in range(CONNECTIONS_PER_ADDRESS_MAX)), "web"]:
+        DIALS_FOR.set(account)
+        results.append(bool(await reached(dialer, "10.0.0.7")))
+
+    assert not all(results)
+    assert results[-1]
 
 
 async def test_limit_is_released_after_connections_end() -> None:

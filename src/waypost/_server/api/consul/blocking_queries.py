@@ -32,7 +32,7 @@ from waypost._client.rng import random
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import current_account
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
@@ -137,10 +137,9 @@ class Waits:
 
     async def _wait(self, topic: Topic, since: Revision, wait_s: float, request: Request) -> None:
         loop = asyncio.get_running_loop()
-        principal = PRINCIPAL.get()
-        account = principal.usage.account if principal and principal.usage else None
+        account = current_account()
         if len(self._wakes) >= WAITING_MAX or (account and not self._shares.room(account)):
-            account = None
+            account = ""
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER

@@ -636,11 +636,12 @@ class RequestHandler:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
         instance = self._reads.record(service, verify.id).instance
-        test = self._features.reachability.test
+        test, usage = self._features.reachability.test, self._connection.client_info.usage
+        account = usage.account if usage and self._connection.client_info.principal else ""
         self._respond_later(
             frame_id,
             wire.VERIFIED,
-            partial(test, instance.host, instance.port, self._client_address),
+            partial(test, instance.host, instance.port, self._client_address, account),
         )
 
     @property

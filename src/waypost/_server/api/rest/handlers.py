@@ -47,7 +47,7 @@ from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import PRINCIPAL, current_account
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
@@ -90,7 +90,7 @@ async def register(call: Call, body: Registration) -> Response:
     )
     tests = call.state.address_tests
     if before is None or before.port != instance.port or before.host != instance.host:
-        tests.add(instance, lambda: call.sender)
+        tests.add(instance, lambda: call.sender, current_account())
     warnings = tests.take_warnings(call.service, call.id)
     response = Registered(done.revision, done.incarnation, body.ttl, warnings)
     return json_response(response, 201 if before is None else 200)

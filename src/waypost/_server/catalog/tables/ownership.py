@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import Refused
+from waypost._protocol.health_checks import CheckKey
 from waypost._protocol.identities import Quota
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected
@@ -71,6 +72,14 @@ class OwnerTable:
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
+
+    def owner_of(self, resource: Resource) -> str:
+        """Return the identity that owns a resource, or "" if none does."""
+        return self.owned.get(resource, _NOTHING).owner
+
+    def owner_of_check(self, key: CheckKey) -> str:
+        service, instance_id, node, _ = key
+        return self.owner_of((NODE, node) if node else (service, instance_id))
 
     def total_of_tenant(self, tenant: str) -> Share:
         return self._rule_totals.get(tenant) or self.totals.get(tenant) or _NOTHING

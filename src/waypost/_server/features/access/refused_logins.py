@@ -17,6 +17,7 @@ from waypost._server.registry.auth.connections import RECENT_S
 from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.problems import listed
+from waypost._server.tenants import SharedLimit
 
 LOCKED_OUT_S: Final = 300
 """How long an identity without a valid token is reported after its last refusal.
@@ -49,6 +50,7 @@ class RefusedLogins:
     def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
         self._node = node = registry.node
         self._refusals: dict[str, _Refusal] = {}
+        self._shares = SharedLimit(IDENTITIES_MAX)
         self._own: dict[str, NodeProblem] = {}
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
         """The latest problem of any peer for each subject, and the time of its arrival."""
@@ -69,8 +71,13 @@ class RefusedLogins:
         now_s, before = self._now_s(), self._refusals.pop(name, None)
         counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
         self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
+        self._shares.add(name, before is None)
         if len(self._refusals) > IDENTITIES_MAX:
-            del self._refusals[next(iter(self._refusals))]
+            self._forget(self._shares.largest())
+
+    def _forget(self, name: str) -> None:
+        del self._refusals[name]
+        self._shares.add(name, -1)
 
     def _valid_until_ms(self, name: str) -> float:
         """Return the cluster time at which an identity's last token expires, or 0 if it has."""
@@ -92,7 +99,7 @@ class RefusedLogins:
                 or now_s - refusal.last_s > (RECENT_S if until_ms else LOCKED_OUT_S)
                 or not (name in table.by_name or rule_name_of(name) in table.rules)
             ):
-                del self._refusals[name]
+                self._forget(name)
             elif not until_ms:
                 locked_out.append(name)
             elif refusal.last_s >= refusal.counts_from_s:

@@ -19,6 +19,8 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.tenants import SharedLimit
+from waypost._server.transport.dialer import DIALS_FOR
 from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.health_checks")
@@ -52,6 +54,7 @@ class PeerProbes:
         self._probes = probes
         self._channel = peers.channel(PROBE, self._serve)
         self._free = min(SERVED_MAX, files // 16)
+        self._shares = SharedLimit(self._free)
 
     def can_request(self, check: Check) -> bool:
         """Return True if the check's probes may run on other members."""
@@ -77,10 +80,14 @@ class PeerProbes:
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if state is None or state.check != check or not is_remote(check):
             raise Unavailable("This node does not know the check. Try again in a moment.")
-        if not self._free:
+        account = self._node.catalog.owners.owner_of_check((service, instance_id, node, check_id))
+        if not (self._free and self._shares.room(account)):
             raise Unavailable("This node is running too many probes. Try again in a moment.")
         self._free -= 1
+        self._shares.add(account, bool(account))
+        DIALS_FOR.set(account)
         try:
             return _encode(await self._probes.probe(check))
         finally:
             self._free += 1
+            self._shares.add(account, -bool(account))

@@ -2,7 +2,8 @@
 
 New deployments often advertise an address that is unreachable from other machines, such as
 127.0.1.1 from /etc/hosts or a container's internal address. Each test opens one connection. Only
-registered addresses are tested, and both the rate and the concurrency of tests are limited.
+registered addresses are tested, and both the rate and the concurrency of tests are limited. Each
+tenant has a share of both.
 
 A native client requests a test after it has registered, and logs the result. An HTTP client cannot
 be called back, so ``BackgroundTests`` retains a failure until the client's next request.
@@ -13,7 +14,6 @@ import contextlib
 import contextvars
 import logging
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -22,21 +22,23 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.wire import Verified
 from waypost._server.registry.sessions.leases import PortState
-from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import FairQueue, SharedLimit
+from waypost._server.transport.dialer import DIALS_FOR, Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")
 
 DIAL_TIMEOUT_S: Final = 1.0
 """The timeout for a test connection. A reachable host on the same network responds much faster."""
-_DIALS_AT_ONCE_MAX: Final = 64
+_DIALS_AT_ONCE_MAX: Final = 128
 """The maximum number of concurrent test connections.
 
 The limit prevents the node from running out of file descriptors when many providers restart
-together.
+together. A single tenant gets half.
 """
 TESTS_PER_S_MAX: Final = 100
-"""The maximum number of tests per second, which take a few percent of a core."""
+"""The maximum number of requested tests per second, which take a few percent of a core."""
 BACKGROUND_INTERVAL_S: Final = 0.1
 """The time between the starts of background tests, which then take less than 1 % of a core."""
 QUEUED_MAX: Final = 1_000
@@ -53,11 +55,11 @@ class Reachability:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
-        self._slots = asyncio.Semaphore(_DIALS_AT_ONCE_MAX)
+        self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
-        self._tests_this_second = 0
+        self._this_second = SharedLimit(TESTS_PER_S_MAX)
 
-    async def test(self, host: str, port: int, seen_as: str) -> Verified:
+    async def test(self, host: str, port: int, seen_as: str, account: str = "") -> Verified:
         """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.
 
         Raises:
@@ -69,8 +71,9 @@ class Reachability:
             else " Check that the provider is listening and that no firewall blocks the port."
         )
         target = join_host_port(host, port)
+        self._admit(account)
         try:
-            await self._dial(host, port, seen_as)
+            await self._dial(host, port, seen_as, account)
         except TimeoutError:
             return Verified(False, f"{target} did not respond within 1 s.{hint}", seen_as)
         except OSError as error:
@@ -81,41 +84,46 @@ class Reachability:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)
 
-    async def port_state(self, host: str, port: int, seen_as: str) -> PortState:
-        """Return how ``host:port`` responds to a connection on behalf of a client."""
+    async def port_state(self, host: str, port: int, seen_as: str, account: str) -> PortState:
+        """Return how ``host:port`` responds to a connection on behalf of a client.
+
+        The caller limits the rate, so that requested tests cannot use it up.
+        """
         try:
-            await self._dial(host, port, seen_as)
+            await self._dial(host, port, seen_as, account)
         except ConnectionRefusedError:
             return "closed"
         except (OSError, UnicodeError, NotDialled):
             return "unknown"
         return "open"
 
-    async def _dial(self, host: str, port: int, seen_as: str) -> None:
-        self._admit()
+    async def _dial(self, host: str, port: int, seen_as: str, account: str) -> None:
+        DIALS_FOR.set(account)
         origin = self._dialer.allowed.registered_from(seen_as)
         await self._dialer.load_names(host, origin)
-        async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
+        async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):
             await self._dialer.dial(host, origin, lambda address: _connect(address, port))
 
-    def _admit(self) -> None:
+    def _admit(self, account: str) -> None:
         if (now_s := time.monotonic()) >= self._second_ends_s:
-            self._second_ends_s, self._tests_this_second = now_s + 1, 0
-        if self._tests_this_second >= TESTS_PER_S_MAX:
+            self._second_ends_s, self._this_second = now_s + 1, SharedLimit(TESTS_PER_S_MAX)
+        tests = self._this_second
+        if tests.total >= TESTS_PER_S_MAX or (account and not tests.room(account)):
             raise NotDialled(
-                f"This node has reached its limit of {TESTS_PER_S_MAX} address tests per second. "
-                "Try again later.",
+                f"This node shares {TESTS_PER_S_MAX} address tests per second among its tenants, "
+                "and none is left for this one. Try again later.",
                 is_busy=True,
             )
-        self._tests_this_second += 1
+        tests.add(account)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Test:
     key: InstanceKey
     host: str
     port: int
     seen_as: str
+    account: str
     failure: str = ""
 
 
@@ -124,27 +132,31 @@ class BackgroundTests:
 
     def __init__(self, reachability: Reachability) -> None:
         self._reachability = reachability
-        self._queue: deque[_Test] = deque()
+        self._queue = FairQueue[_Test]()
+        self._queued = SharedLimit(QUEUED_MAX)
         self._latest: dict[InstanceKey, _Test] = {}
         """The test of each instance's current address, if it is unfinished or has failed."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 
-    def add(self, instance: Instance, seen_as: Callable[[], str]) -> None:
+    def add(self, instance: Instance, seen_as: Callable[[], str], account: str = "") -> None:
         """Queue a test of an instance's new address, unless the queue is full.
 
         Args:
             instance: The registered instance.
             seen_as: A function that returns the address of the client that registered it.
+            account: The account whose share of the queue the test uses, or "" for no share.
         """
         key = instance.service, instance.id
         self._latest.pop(key, None)
-        if len(self._queue) >= QUEUED_MAX or self._is_closed:
+        is_full = self._queued.total >= QUEUED_MAX or (account and not self._queued.room(account))
+        if is_full or self._is_closed:
             return
         if len(self._latest) >= _RETAINED_MAX:
             del self._latest[next(iter(self._latest))]
-        self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as())
-        self._queue.append(test)
+        self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as(), account)
+        self._queue.push(account, test)
+        self._queued.add(account)
         if self._task is None or self._task.done():
             # The task outlives the request, so it must not retain the request's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -166,15 +178,16 @@ class BackgroundTests:
     async def _run(self) -> None:
         while self._queue:  # Tests may be added while the group waits for its last tasks.
             async with asyncio.TaskGroup() as group:
-                while self._queue:
-                    test = self._queue.popleft()
+                while (test := self._queue.pop()) is not None:
+                    self._queued.add(test.account, -1)
                     if self._latest.get(test.key) is test:
                         group.create_task(self._perform(test))
                         await asyncio.sleep(BACKGROUND_INTERVAL_S)
 
     async def _perform(self, test: _Test) -> None:
         with contextlib.suppress(NotDialled):
-            test.failure = (await self._reachability.test(test.host, test.port, test.seen_as)).why
+            result = await self._reachability.test(test.host, test.port, test.seen_as, test.account)
+            test.failure = result.why
         if test.failure:
             log.info("The address of %s/%s failed its test. %s", *test.key, test.failure)
         elif self._latest.get(test.key) is test:

@@ -20,6 +20,7 @@ class RosterEntry:
     """A health check and its scheduling state on this node."""
 
     __slots__ = (
+        "account",
         "appears_by_s",
         "began_s",
         "due_s",
@@ -46,6 +47,8 @@ class RosterEntry:
         self.key = key
         self.state = state
         self.seed = seed_of(*key)
+        self.account = ""
+        """The identity that owned the check when its latest probe was due, if any did."""
         self.follows: ServiceName = ""
         """The target service if this is an alias check that runs on this node, otherwise empty."""
         self.is_late = False

@@ -20,13 +20,12 @@ Clients may have been unable to report TTL checks during the outage, so all TTLs
 
 The number of concurrent probes is limited by two separate pools, called lanes. If a critical
 check's probe times out, the check moves to the second lane until its target responds. Unresponsive
-targets therefore cannot delay the probes of healthy targets.
+targets therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
 """
 
 import asyncio
 import logging
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -72,6 +71,8 @@ from waypost._server.features.checks.ttl_checks import TtlChecks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.tenants import FairQueue, SharedLimit
+from waypost._server.transport.dialer import DIALS_FOR
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Revision, ServiceName
 
@@ -120,11 +121,23 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Lane:
-    """A limit on concurrent probes, with a FIFO queue of waiting checks."""
+    """A limit on concurrent probes, with a queue of waiting checks.
+
+    Checks without an owner, as in an open registry, may use the whole lane.
+    """
 
     def __init__(self, slots: int) -> None:
         self.free = slots
-        self.waiting: deque[RosterEntry] = deque()
+        self.shares = SharedLimit(slots)
+        self.waiting = FairQueue[RosterEntry]()
+
+    def has_room(self, account: str) -> bool:
+        return self.free > 0 and self.shares.room(account) > 0
+
+    def count(self, account: str, probes: int) -> None:
+        self.free -= probes
+        if account:
+            self.shares.add(account, probes)
 
 
 class CheckRunner:
@@ -331,11 +344,12 @@ class CheckRunner:
             self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
             return
         lane = self._lanes[entry.is_slow and entry.state.status == "critical"]
-        if lane.free:
+        entry.account = self._node.catalog.owners.owner_of_check(entry.key)
+        if lane.has_room(entry.account):
             self._begin(entry, lane)
         else:
             entry.is_waiting = True
-            lane.waiting.append(entry)
+            lane.waiting.push(entry.account, entry)
 
     def _begin(self, entry: RosterEntry, lane: _Lane) -> None:
         entry.is_waiting = False
@@ -354,22 +368,24 @@ class CheckRunner:
     def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
         """Start a second probe while the first is running, if the concurrency limit allows."""
         entry.second = None
-        if lane.free:
+        if lane.has_room(entry.account):
             self._probe(entry, lane, member_after(entry.prober, self._living))
 
     def _probe(self, entry: RosterEntry, lane: _Lane, member: NodeName) -> None:
-        lane.free -= 1
+        lane.count(entry.account, 1)
         task = self._loop.create_task(self._run(entry, member))
         entry.probes.add(task)
         self._tasks.add(task)
-        task.add_done_callback(partial(self._ended, entry, lane))
+        task.add_done_callback(partial(self._ended, entry, entry.account, lane))
 
-    def _ended(self, entry: RosterEntry, lane: _Lane, task: "asyncio.Task[None]") -> None:
+    def _ended(
+        self, entry: RosterEntry, account: str, lane: _Lane, task: "asyncio.Task[None]"
+    ) -> None:
         entry.probes.discard(task)
         self._tasks.discard(task)
-        lane.free += 1
-        while lane.free and lane.waiting:
-            self._begin(lane.waiting.popleft(), lane)
+        lane.count(account, -1)
+        while lane.free and (waiting := lane.waiting.pop(lane.shares)) is not None:
+            self._begin(waiting, lane)
         if entry.is_late:
             self._probe_now(entry)
 
@@ -386,6 +402,7 @@ class CheckRunner:
         return result
 
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
+        DIALS_FOR.set(entry.account)
         check = requested = entry.state.check
         best, catalog = self._best_node(entry, self._members), self._node.catalog
         is_stand_in = best not in ("", self._node.name)

@@ -9,30 +9,32 @@ import asyncio
 import contextvars
 from typing import Final
 
-from waypost._server.features.checks.reachability import TESTS_PER_S_MAX, Reachability
+from waypost._server.catalog.tables.ownership import SESSION
+from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.leases import OwnedSession
+from waypost._server.tenants import FairQueue
 from waypost.model import Instance
 
-_INTERVAL_S: Final = 2 / TESTS_PER_S_MAX
-"""The time between the starts of tests, which leaves half of the node's tests to new providers."""
+PORTS_PER_S: Final = 50
+"""The rate of tests. With their timeout of a second, they fit one tenant's share of connections."""
 
 
 class SilentPorts:
-    """Tests the ports of this node's sessions in turn. Each session is queued at most once."""
+    """Tests the ports of this node's sessions. Tenants take turns, and a session is queued once."""
 
     def __init__(self, node: Node, reachability: Reachability) -> None:
         self._node = node
         self._reachability = reachability
-        self._lost: dict[OwnedSession, None] = {}
+        self._lost = FairQueue[OwnedSession]()
         """The sessions in their grace period, which ends soon. They are tested first."""
-        self._paused: dict[OwnedSession, None] = {}
+        self._paused = FairQueue[OwnedSession]()
         self._task: asyncio.Task[None] | None = None
         node.sessions.test_port = self._add
         node.on_stop.append(self._close)
 
     def _add(self, held: OwnedSession) -> None:
-        (self._lost if held.is_in_grace else self._paused)[held] = None
+        (self._lost if held.is_in_grace else self._paused).push(self._owner_of(held), held)
         if self._task is None or self._task.done():
             # The task outlives the connection, so it must not retain the connection's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -47,15 +49,16 @@ class SilentPorts:
         async with asyncio.TaskGroup() as group:
             # Keep polling while tests are running, so that a slow test delays no other.
             while (queue := self._lost or self._paused) or tests:
-                if queue:
-                    held = next(iter(queue))
-                    del queue[held]
+                if (held := queue.pop()) is not None:
                     if (instance := self._instance_of(held)) is None:
                         await asyncio.sleep(0)
                         continue
                     tests.add(test := group.create_task(self._test(held, instance)))
                     test.add_done_callback(tests.discard)
-                await asyncio.sleep(_INTERVAL_S)
+                await asyncio.sleep(1 / PORTS_PER_S)
+
+    def _owner_of(self, held: OwnedSession) -> str:
+        return self._node.catalog.owners.owner_of((SESSION, held.id))
 
     def _instance_of(self, held: OwnedSession) -> Instance | None:
         """Return an instance that is worth keeping, or None if the session has none or moved."""
@@ -67,5 +70,7 @@ class SilentPorts:
         return next((record.instance for record in records), None)
 
     async def _test(self, held: OwnedSession, instance: Instance) -> None:
-        state = await self._reachability.port_state(instance.host, instance.port, held.origin)
+        state = await self._reachability.port_state(
+            instance.host, instance.port, held.origin, self._owner_of(held)
+        )
         self._node.sessions.port_tested(held, state)

@@ -17,9 +17,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from waypost._protocol.traffic import REPORT_S, CallCounts
-from waypost._server.features.traffic.store import RowLimit
+from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps
-from waypost._server.tenants import tenant_of
+from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model import ServiceName
 
 FAILED_MIN: Final = 5
@@ -103,14 +103,15 @@ class CallHealth:
         self._votes: dict[ServiceName, dict[str, _Vote]] = {}
         self._known: set[ServiceName] = set()
         """The services that have existed at some time since their first vote."""
-        self._limit = RowLimit()
+        self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
         """Add the calls of a validated report."""
         vote = self._votes.get(service, {}).get(identity)
         if vote is None:
-            if not self._limit.take(tenant_of(identity)):
+            if not self._limit.room(identity):
                 return
+            self._limit.add(identity)
             vote = self._votes.setdefault(service, {})[identity] = _Vote()
         vote.add(counts, now_s)
 
@@ -125,7 +126,7 @@ class CallHealth:
                 tenant = tenant_of(identity)
                 if now_s - vote.periods[-1].began_s > FORGET_S:
                     del votes[identity]
-                    self._limit.give_back(tenant)
+                    self._limit.add(identity, -1)
                 elif now_s < vote.until_s and vote.is_failing:
                     accusers.setdefault(tenant, identity)
                 # Any tenant can also connect without a token, which must not give it a second vote.
@@ -135,8 +136,8 @@ class CallHealth:
             if accusers:
                 is_outvoted = len(defenders - accusers.keys()) >= _DEFENDERS_MIN
                 is_doubted = len(accusers) == 1 and (is_outvoted or service not in self._known)
-                tenant = min(accusers, key=self._limit.used_by)
-                finding = _Finding(self._limit.used_by(tenant), service, accusers[tenant])
+                tenant = min(accusers, key=self._limit.held_by_tenant)
+                finding = _Finding(self._limit.held_by_tenant(tenant), service, accusers[tenant])
                 (disputed if is_doubted else failing).append(finding)
             elif not votes:
                 del self._votes[service]

@@ -6,6 +6,9 @@ fast attempts is the highest or the lowest, and differs clearly from the two nea
 agree with each other. Its attempts then weigh at most 1% of the others'.
 
 Two identities that disagree have no majority, so both count in full.
+
+A tenant can create any number of subjects. They therefore first vote among themselves, and then
+cast one vote against the other tenants.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,8 +17,9 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 from waypost._protocol.traffic import BUCKETS_PER_DOUBLING
-from waypost._server.features.traffic.sums import Sums
+from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import tenant_of
 
 CAP: Final = 0.01
 """The weight of an outvoted identity relative to the others, which is too small to set the p99."""
@@ -57,6 +61,33 @@ AGREED: Final = Verdict({}, {}, is_disputed=False)
 
 def compare(by_identity: Mapping[str, Sums]) -> Steps[Verdict]:
     """Compare the attempts that different identities have reported for the same period."""
+    tenants: dict[str, dict[str, Sums]] = {}
+    for identity, sums in by_identity.items():
+        tenants.setdefault(tenant_of(identity), {})[identity] = sums
+    if len(tenants) == 1:
+        return (yield from _vote(by_identity))
+    inner, totals = dict[str, Verdict](), dict[str, Sums]()
+    for tenant, subjects in tenants.items():
+        inner[tenant] = yield from _vote(subjects)
+        totals[tenant] = Sums()
+        for identity, sums in subjects.items():
+            totals[tenant] = total_of((totals[tenant], inner[tenant].apply(identity, sums)))
+            yield
+    outer = yield from _vote(totals)
+    weights, latency_weights = dict[str, float](), dict[str, float]()
+    for tenant, subjects in tenants.items():
+        for product, own, shared in (
+            (weights, inner[tenant].weights, outer.weights),
+            (latency_weights, inner[tenant].latency_weights, outer.latency_weights),
+        ):
+            for identity in subjects if tenant in shared else own:
+                product[identity] = own.get(identity, 1.0) * shared.get(tenant, 1.0)
+    is_disputed = any(each.is_disputed for each in (outer, *inner.values()))
+    return Verdict(weights, latency_weights, is_disputed)
+
+
+def _vote(by_identity: Mapping[str, Sums]) -> Steps[Verdict]:
+    """Give each party one vote, and cap those that are outvoted."""
     voters = {name: sums for name, sums in by_identity.items() if sums.requests >= _VOTE_MIN}
     if len(voters) < 2:
         return AGREED

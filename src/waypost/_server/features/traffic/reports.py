@@ -5,7 +5,6 @@ less often clients are asked to send them, which bounds the share of the node's 
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -24,16 +23,17 @@ from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
+from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 
 ROWS_PER_S: Final = 4_000
 """The rate of reported instances above which clients report less often. It takes 4% of a core."""
-ROWS_PER_SLOT_MAX: Final = 360_000
-"""The number of rows from a node's own clients above which it rejects the busiest identities.
+ROWS_PER_SLOT_MAX: Final = 720_000
+"""The number of rows from a node's own clients that the tenants share in each slot.
 
-The limit protects the peers from clients that ignore the interval. It allows 20,000 clients with
-a few instances each.
+The limit protects the peers from clients that ignore the interval. It allows one tenant 20,000
+clients with a few instances each.
 """
 INTERVAL_S_MAX: Final = 15.0
 """The longest interval between reports, so that a rollout still sees a failure soon."""
@@ -93,7 +93,7 @@ class Traffic:
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
-        self._own_slot, self._own_rows, self._rows_by_identity = 0, 0, Counter[str]()
+        self._own_slot, self._own_rows = 0, SharedLimit(ROWS_PER_SLOT_MAX)
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -124,8 +124,7 @@ class Traffic:
         now_s = self._now_s()
         self._admit(identity, report, now_s)
         size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
-        self._own_rows += size
-        self._rows_by_identity[identity] += size
+        self._own_rows.add(identity, size)
         if report.services or report.calls:
             self._unrelayed.append(_Relayed(identity, now_s, report))
             self._unrelayed_rows += size
@@ -135,15 +134,15 @@ class Traffic:
                 self._timer = asyncio.get_running_loop().call_later(RELAY_S, self._relay)
 
     def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
-        by_identity = self._rows_by_identity
         if (slot := int(now_s // SLOT_S)) != self._own_slot:
-            self._own_slot, self._own_rows = slot, 0
-            by_identity.clear()
-        if min(self._own_rows, by_identity[identity] * len(by_identity)) > ROWS_PER_SLOT_MAX:
+            self._own_slot, self._own_rows = slot, SharedLimit(ROWS_PER_SLOT_MAX)
+        # A large report can overdraw the limit, which must not silence a quiet tenant.
+        rows = self._own_rows
+        if rows.held_by_tenant(tenant_of(identity)) and not rows.room(identity):
             for name in report.services:
                 self.store.note_dropped(name, now_s)
             raise Overloaded(
-                "The clients of this identity send too many traffic reports. Discard this report, "
+                "The clients of this tenant send too many traffic reports. Discard this report, "
                 "and follow the interval in the responses."
             )
 

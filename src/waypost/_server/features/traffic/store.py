@@ -7,11 +7,11 @@ a consumer reports, nor on the time at which they are read.
 Closing a slot applies the caps of ``majority``, and appends a point to the series of the service
 and of each version. The last few slots also keep their sums by instance and consumer.
 
-Every limit favors the identities that use the least memory, and marks the results as partial.
+Every limit favors the tenants that use the least memory, and marks the results as partial.
 """
 
 from array import array
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from math import floor, isnan, nan
 from typing import Final, NamedTuple, TypeVar
@@ -21,6 +21,7 @@ from waypost._protocol.traffic import Counts, InstanceCounts
 from waypost._server.features.traffic.majority import AGREED, Verdict, compare
 from waypost._server.features.traffic.sums import Sums, rounded, total_of
 from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model import InstanceId, ServiceName
 
 SLOT_S: Final = 10
@@ -127,40 +128,10 @@ class StoredService:
         self.summary: tuple[int, TrafficSummary | None] = (0, None)
 
 
-class RowLimit:
-    """A limit on the rows of a table. Its second half is for identities with few rows."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._by_identity = Counter[str]()
-
-    def take(self, identity: str) -> bool:
-        """Count a new row of an identity. Return False if there is no room for it."""
-        if 2 * self._count >= ROWS_MAX:
-            share = ROWS_MAX / 2 / (len(self._by_identity) + 1)
-            if self._count >= ROWS_MAX or self._by_identity[identity] >= share:
-                return False
-        self._count += 1
-        self._by_identity[identity] += 1
-        return True
-
-    def give_back(self, identity: str) -> None:
-        self._count -= 1
-        self._by_identity[identity] -= 1
-        if not self._by_identity[identity]:
-            del self._by_identity[identity]
-
-    def used_by(self, identity: str) -> int:
-        return self._by_identity[identity]
-
-    def create(self, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
-        return table.setdefault(key, Sums()) if self.take(identity) else None
-
-
 class _OpenSlot:
     def __init__(self) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
-        self.version_rows, self.detail_rows = RowLimit(), RowLimit()
+        self.version_rows, self.detail_rows = SharedLimit(ROWS_MAX), SharedLimit(ROWS_MAX)
 
 
 class Reporter(NamedTuple):
@@ -185,6 +156,8 @@ class TrafficStore:
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
         self._owned = defaultdict[str, dict[ServiceName, None]](dict)
         """The services of each owner, starting with the one that was reported longest ago."""
+        self._shares = SharedLimit(SERIES_MAX)
+        """The number of services of each owner."""
         self._series = 0
 
     def add(
@@ -235,6 +208,7 @@ class TrafficStore:
             if not self._make_room(identity, 2):
                 return None
             service = self.services[name] = StoredService(identity, slot)
+            self._shares.add(identity)
             self._series += 1
         owned = self._owned[service.owner]
         owned.pop(name, None)
@@ -263,13 +237,18 @@ class TrafficStore:
         return series.last < self.end - WINDOW_SLOTS
 
     def _make_room(self, identity: str, count: int) -> bool:
-        """Evict a service of the identity that has the most, if the store is full."""
+        """Evict a service of the tenant that has the most, if the store is full."""
         if self._series + count <= SERIES_MAX:
             return True
         self.dropped_at = max(self.dropped_at, self.end)
-        largest = max(self._owned.values(), key=len)
-        name = next(iter(largest))
-        is_smaller = len(self._owned.get(identity, ())) + 1 < len(largest)
+        shares, largest = self._shares, self._shares.largest()
+        name = next(iter(self._owned[largest]))
+        if (tenant := tenant_of(identity)) == tenant_of(largest):
+            is_smaller = shares.held(identity) + 1 < shares.held(largest)
+        else:
+            is_smaller = shares.held_by_tenant(tenant) + 1 < shares.held_by_tenant(
+                tenant_of(largest)
+            )
         if is_smaller or self._is_idle(self.services[name].total):
             self._remove(name)
         return self._series + count <= SERIES_MAX
@@ -277,6 +256,7 @@ class TrafficStore:
     def _remove(self, name: ServiceName) -> None:
         service = self.services.pop(name)
         self._series -= 1 + len(service.versions)
+        self._shares.add(service.owner, -1)
         del self._owned[service.owner][name]
         if not self._owned[service.owner]:
             del self._owned[service.owner]
@@ -361,6 +341,14 @@ class TrafficStore:
                 yield name, version, series.own
 
 
+def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
+    """Add a row to a table, or return None if the identity already has its share of ``rows``."""
+    if not rows.room(identity):
+        return None
+    rows.add(identity)
+    return table.setdefault(key, Sums())
+
+
 def _add_totals(
     opened: _OpenSlot,
     slot: ServiceSlot,
@@ -371,10 +359,10 @@ def _add_totals(
     identity, key = reporter.identity, (reporter.consumer, reporter.identity)
     consumer = slot.consumers.get(key)
     if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
-        consumer = opened.detail_rows.create(slot.consumers, key, identity)
+        consumer = _create(opened.detail_rows, slot.consumers, key, identity)
     for version, counts in by_version.items():
         key = version, identity
-        sums = slot.reported.get(key) or opened.version_rows.create(slot.reported, key, identity)
+        sums = slot.reported.get(key) or _create(opened.version_rows, slot.reported, key, identity)
         for each in (sums, consumer):
             if each is None:
                 slot.is_partial = True
@@ -392,7 +380,7 @@ def _add_instances(
     instances = slot.instances
     for row in rows:
         key = row.id, row.version
-        if sums := instances.get(key) or opened.detail_rows.create(instances, key, identity):
+        if sums := instances.get(key) or _create(opened.detail_rows, instances, key, identity):
             sums.add_counts(row.counts, *shares)
         else:
             slot.is_partial = True

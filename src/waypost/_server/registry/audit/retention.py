@@ -1,14 +1,16 @@
 """Choose the lines that are discarded when the audit log or the access log is full.
 
 Deleting the oldest lines would let any identity erase the whole log by writing enough. Instead, the
-oldest part of the log is divided by max-min fairness. Each identity has two shares, one for its
-refused and repeated writes and one for the rest, and keeps the newest lines that fit in each. A
-flood therefore displaces only the lines of the share that it belongs to.
+oldest part of the log is divided by max-min fairness. Each tenant has two shares, one for its
+refused and repeated writes and one for the rest, and divides them among its subjects in the same
+way. Each identity keeps the newest lines that fit, so a flood displaces only its own lines.
 """
 
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
+
+from waypost._server.tenants import tenant_of
 
 _Share = tuple[bytes, bool]
 """An identity's name, and whether the share is the one for refused and repeated writes."""
@@ -20,11 +22,11 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
     Return the last line of the input if the copy has gaps, or b"" if only its start is missing.
     """
     shares, sizes = _classify(_lines(paths))
-    allowed = _fair_share(sizes.values(), bytes_max)
+    allowed = _allowances(sizes, bytes_max)
     has_gaps, line = False, b""
     for share, line in zip(shares, _lines(paths), strict=True):
         # A line without an identity marks the gaps of an earlier copy, or is damaged.
-        if share[0] and sizes[share] <= allowed:
+        if share[0] and sizes[share] <= allowed[share]:
             target.write(line)
         else:
             sizes[share] -= len(line)
@@ -51,6 +53,19 @@ def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
         shares.append(known.setdefault(share, share))
         sizes[share] = sizes.get(share, 0) + len(line)
     return shares, sizes
+
+
+def _allowances(sizes: dict[_Share, int], total: int) -> dict[_Share, int]:
+    """Return the number of bytes that each identity's share may keep."""
+    tenants: dict[tuple[str, bool], dict[_Share, int]] = {}
+    for share, size in sizes.items():
+        tenant = tenant_of(share[0].decode(errors="replace"))
+        tenants.setdefault((tenant, share[1]), {})[share] = size
+    per_tenant = _fair_share([sum(each.values()) for each in tenants.values()], total)
+    allowed: dict[_Share, int] = {}
+    for subjects in tenants.values():
+        allowed |= dict.fromkeys(subjects, _fair_share(subjects.values(), per_tenant))
+    return allowed
 
 
 def _fair_share(sizes: Collection[int], total: int) -> int:

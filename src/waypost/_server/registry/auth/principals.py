@@ -310,6 +310,12 @@ class _PrincipalWrite(msgspec.Struct):
         self.owner.failed(request_id, error)
 
 
+def current_account() -> str:
+    """Return the account that the current request counts toward, or "" if it has no limits."""
+    principal = PRINCIPAL.get()
+    return principal.usage.account if principal and principal.usage else ""
+
+
 def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal | None:
     """Return the principal for a token.
 

@@ -19,7 +19,7 @@ for the same conditions, but does not store them, so a consumer cannot add insta
 """
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
@@ -32,6 +32,7 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.tenants import SharedLimit
 from waypost.model import (
     Change,
     InstanceId,
@@ -47,7 +48,7 @@ WITHDRAWN_MAX: Final = 4_096
 BYTES_MAX: Final = 16 << 20
 """The size limit of the table, which is enough for about 20,000 typical instances.
 
-The owner that uses the most space loses its oldest instances first.
+The tenant that uses the most space loses its oldest instances first.
 """
 _OVERHEAD_BYTES: Final = 600
 """The estimated memory that an instance uses in addition to its encoded record."""
@@ -75,9 +76,7 @@ class ExpiredInstances:
         self._oldest_first: OrderedDict[InstanceKey, _Expired] = OrderedDict()
         self._by_service: dict[ServiceName, dict[InstanceId, _Expired]] = {}
         self._by_owner: dict[str, dict[InstanceKey, None]] = {}
-        self._bytes_of: Counter[str] = Counter()
-        """The size of each owner's instances."""
-        self._bytes = 0
+        self._bytes = SharedLimit(BYTES_MAX)
         self._checked: Revision = 0
         """The revision up to which the history has been searched."""
         self._checking = asyncio.Lock()
@@ -238,22 +237,19 @@ class ExpiredInstances:
         of_service = self._by_service.setdefault(instance.service, {})
         of_service[instance.id] = self._oldest_first[key_of(record)] = expired
         self._by_owner.setdefault(owner, {})[key_of(record)] = None
-        self._bytes_of[owner] += _OVERHEAD_BYTES + len(expired.row)
-        self._bytes += _OVERHEAD_BYTES + len(expired.row)
+        self._bytes.add(owner, _OVERHEAD_BYTES + len(expired.row))
         if len(of_service) > EXPIRED_MAX:
             self._forget((instance.service, next(iter(of_service))))
-        while self._bytes > BYTES_MAX:
-            ((largest, _),) = self._bytes_of.most_common(1)
-            self._forget(next(iter(self._by_owner[largest])))
+        while self._bytes.total > BYTES_MAX:
+            self._forget(next(iter(self._by_owner[self._bytes.largest()])))
 
     def _forget(self, key: InstanceKey) -> None:
         expired = self._oldest_first.pop(key, None)
         if expired is not None:
-            self._bytes -= _OVERHEAD_BYTES + len(expired.row)
-            self._bytes_of[expired.owner] -= _OVERHEAD_BYTES + len(expired.row)
+            self._bytes.add(expired.owner, -_OVERHEAD_BYTES - len(expired.row))
             del self._by_owner[expired.owner][key]
             if not self._by_owner[expired.owner]:
-                del self._by_owner[expired.owner], self._bytes_of[expired.owner]
+                del self._by_owner[expired.owner]
             del self._by_service[key[0]][key[1]]
             if not self._by_service[key[0]]:
                 del self._by_service[key[0]]

@@ -5,10 +5,11 @@ the current segment is still free. This reserve is spent only on writes that kee
 instances accurate, so that consumers do not keep calling a provider that has crashed or left. These
 writes go through the log as usual, so every API and every watch sees them.
 
-Many of these writes can be repeated at will, so each identity has two accounts: one for the writes
-of its clients, and one for the writes that nodes make about its sessions and checks. An account may
-spend only half as much as is still free, so it gets at most a third of the reserve. This is the
-dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking 6(2), 1998).
+Many of these writes can be repeated at will, so each tenant has two accounts: one for the writes of
+its clients, and one for the writes that nodes make about its sessions and checks. An account may
+spend only half as much as is still free, so it gets at most a third of the reserve. This is a
+stricter form of the rule in ``tenants``. A subject's spending counts twice, so that it leaves half
+of its tenant's part to the other subjects.
 """
 
 from collections import Counter
@@ -21,6 +22,7 @@ from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.forwarding import RemoteOwner
 from waypost._server.registry.writes.replica import Item, Replica
+from waypost._server.tenants import tenant_of
 
 _ESSENTIAL: Final = (
     commands.ActFor,
@@ -61,11 +63,11 @@ WRITE_BYTES: Final = 32
 """The space for the sequence number and the headers of one write."""
 
 _Account = tuple[str, bool]
-"""The name of an identity, and whether its clients sent the write rather than a node."""
+"""An identity or a tenant, and whether its clients sent the write rather than a node."""
 
 
 class Reserve:
-    """Divides the reserve among identities, from the time at which the disk became full."""
+    """Divides the reserve among tenants, from the time at which the disk became full."""
 
     def __init__(self, has_room: Callable[[int], bool]) -> None:
         self._has_room = has_room
@@ -109,15 +111,18 @@ class Reserve:
         identity = _identity_behind(first, catalog)
         if not identity and isinstance(first, _EVICTING):
             return True
-        account = identity, bool(protocol) or isinstance(first, commands.ActFor)
+        is_sent = bool(protocol) or isinstance(first, commands.ActFor)
         size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
-        spent = self._spent[account] + (0 if account in charged else ENTRY_BYTES)
-        spent += 0 if is_carried_over else size
+        spent: dict[_Account, int] = {}
+        for account in ((identity, is_sent), (tenant_of(identity), is_sent)):
+            spent[account] = self._spent[account] + (0 if account in charged else ENTRY_BYTES)
+            spent[account] += 0 if is_carried_over else size
         # Other writes may have used the space since this write was accepted.
-        if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * spent):
+        if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())):
             return False
-        self._spent[account] = spent
-        charged.add(account)
+        for account, total in spent.items():
+            self._spent[account] = total
+        charged.update(spent)
         return True
 
 

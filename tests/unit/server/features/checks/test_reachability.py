@@ -25,6 +25,17 @@ async def test_tests_beyond_the_rate_limit_are_refused() -> None:
     assert any(isinstance(result, NotDialled) for result in results)
 
 
+async def test_one_tenant_leaves_tests_for_another() -> None:
+    reachability = Reachability(Dialer())
+    accounts = [*(f"s{number}@guest" for number in range(TESTS_PER_S_MAX)), "web"]
+    tests = (reachability.test("127.0.0.1", 1, "", account) for account in accounts)
+
+    results = await asyncio.gather(*tests, return_exceptions=True)
+
+    assert any(isinstance(result, NotDialled) for result in results)
+    assert not isinstance(results[-1], NotDialled)
+
+
 async def test_addresses_are_skipped_while_the_queue_is_full() -> None:
     tests, queued = BackgroundTests(Reachability(Dialer())), list[None]()
 

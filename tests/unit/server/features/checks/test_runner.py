@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.http_probe import HttpResponseReader
@@ -186,6 +187,25 @@ async def test_hung_targets_delay_no_other_check(harness: RunnerHarness) -> None
     assert await harness.wait_for_health("passing", "good") < 2
     good.status = "500 Oh"
     assert await harness.wait_for_health("critical", "good") < 2
+
+
+async def test_slow_targets_of_one_tenant_delay_no_other_tenant(harness: RunnerHarness) -> None:
+    slow, good = harness.target(delay_s=9), harness.target()
+
+    async def add(name: str, check: Check, owner: str) -> None:
+        await harness.register(name)
+        harness.node.catalog.owners.put(("orders", name), Share(owner, 1))
+        await harness.put(check, name)
+
+    for number in range(60):
+        check = slow.check(interval_ms=10_000, timeout_ms=10_000)
+        await add(f"slow-{number}", check, f"s{number}@guest")
+    await asyncio.sleep(1)
+    await add("good", good.check(interval_ms=2_000), "web")
+
+    assert await harness.wait_for_health("passing", "good") < 1
+    await slow.wait_for_requests(100)
+    assert harness.record("slow-59").health == "passing"
 
 
 async def test_hang_is_detected_within_interval_plus_timeout(harness: RunnerHarness) -> None:

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from waypost._protocol.traffic import CallCounts
-from waypost._server.features.traffic import call_health, store
+from waypost._server.features.traffic import call_health
 from waypost._server.features.traffic.call_health import FORGET_S, VOTE_MIN_S, CallHealth
 from waypost._server.runtime.chunking import at_once
 
@@ -99,7 +99,7 @@ def test_unknown_service_is_disputed_until_it_has_existed() -> None:
 
 
 def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "ROWS_MAX", 20)
+    monkeypatch.setattr(call_health, "ROWS_MAX", 20)
     monkeypatch.setattr(call_health, "LISTED_MAX", 3)
     reports = Reports()
     for number in range(100):
@@ -110,4 +110,4 @@ def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.Monk
     assert len(reports.health._votes) == 11
 
     reports.run(every_s=FORGET_S)
-    assert (reports.health._votes, reports.health._limit.used_by("evil")) == ({}, 0)
+    assert (reports.health._votes, reports.health._limit.held("evil")) == ({}, 0)

@@ -224,6 +224,28 @@ def test_one_identity_cannot_force_a_rollback() -> None:
     assert {(run.rollout.state, run.rollout.disputed_by) for run in runs} == {("paused", "liar")}
 
 
+def test_subjects_of_one_rule_cannot_force_a_rollback() -> None:
+    honest = run_of(GOOD, 200)
+    liars = [(f"s{number}@guest", FAKED_FAILURES) for number in range(3)]
+    run = Run(honest.rng, [*honest.consumers, *liars]).until(60)
+    assert (run.rollout.state, run.rollout.disputed_by) == ("paused", "@guest")
+
+    rule = replace(run.rule, rollout=replace(run.rollout, overruled=("@guest",)))
+    run.write(in_state(rule, "running", "", 60_000))
+
+    assert run.until(500).rollout.state == "completed"
+
+
+def test_subjects_of_the_only_rule_check_each_other() -> None:
+    def in_one_rule(run: Run) -> Run:
+        return Run(run.rng, [(f"{name}@prod", each) for name, each in run.consumers])
+
+    run = in_one_rule(with_reporter(run_of(GOOD, 200), FAKED_FAILURES)).until(60)
+
+    assert (run.rollout.state, run.rollout.disputed_by) == ("paused", "liar@prod")
+    assert in_one_rule(run_of(FAILING, 100, 100)).until(40).rollout.state == "rolled_back"
+
+
 def test_overruled_identity_is_ignored() -> None:
     run = with_reporter(run_of(GOOD, 200), FAKED_FAILURES).until(60)
 

@@ -183,6 +183,36 @@ async def test_one_identity_cannot_fake_errors_against_the_others(lie: Counts) -
     assert figures.instances[0].current.error_rate < 0.013
 
 
+async def test_subjects_of_one_rule_have_one_vote() -> None:
+    liars = {f"s{number}@guest": counts(10**5, 10**5) for number in range(5)}
+    figures = await TrafficHarness().run(12, a=counts(500), b=counts(500, 2), **liars)
+
+    assert current_of(figures).error_rate < 0.013
+    assert {row.consumer for row in figures.consumers or () if row.is_capped} == set(liars)
+
+
+async def test_subject_is_outvoted_within_its_rule() -> None:
+    subjects = {"a@prod": counts(500), "b@prod": counts(500), "liar@prod": counts(10**5, 10**5)}
+    figures = await TrafficHarness().run(12, web=counts(500), **subjects)
+
+    assert [row.consumer for row in figures.consumers or () if row.is_capped] == ["liar@prod"]
+
+
+@pytest.mark.parametrize("limit", ["SERIES_MAX", "ROWS_MAX"])
+async def test_many_subjects_leave_room_for_another_tenant(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, limit, 20)
+    harness = TrafficHarness()
+    await harness.wait(5)
+    for number in range(100):
+        harness.report(f"s{number}@guest", counts(5), f"s-{number}")
+    harness.report("late", counts(5))
+    await harness.wait(20)
+
+    assert current_of(await harness.read()).requests == 5
+
+
 async def test_one_identity_cannot_hide_the_errors_of_the_others() -> None:
     figures = await TrafficHarness().run(a=counts(500, 100), b=counts(500, 110), liar=counts(10**7))
 
@@ -338,7 +368,7 @@ async def test_reports_slow_down_under_load(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_flood_is_rejected_for_its_identity_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "ROWS_PER_SLOT_MAX", 100)
+    monkeypatch.setattr(reports, "ROWS_PER_SLOT_MAX", 200)
     harness = TrafficHarness()
     await harness.wait(5)
     for _ in range(6):

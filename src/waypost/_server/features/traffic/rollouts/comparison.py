@@ -8,16 +8,18 @@ raising the rate of false alarms (Ville's inequality; see Lindon and Malek, Anyt
 for Multinomial Count Data, NeurIPS 2022).
 
 Each identity has its own evidence. Consumers with different workloads are thus never compared with
-each other, and one consumer's reports can be checked against those of the others.
+each other, and one consumer's reports can be checked against those of the others. The subjects of
+one trust rule do not confirm each other against another tenant, because one party controls them.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from math import exp, log, log1p
 from typing import Final, Literal, get_args
 
 import msgspec
 
 from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, bucket_of, upper_bound_s
+from waypost._server.tenants import SharedLimit, tenant_of
 
 ERROR_FACTOR: Final = 1.25
 """The factor by which the new version's error rate may exceed the old version's."""
@@ -43,7 +45,7 @@ well inside that limit, and reaches it far less often.
 _SUPPORT: Final = log(5)
 """The evidence with which other consumers confirm a proof, or which delays the next step."""
 _FLOOR: Final = -5.0
-"""The lowest evidence of one identity.
+"""The lowest evidence of one identity, and of one tenant.
 
 With a floor, neither a good start nor one consumer's reports can hide a later fault for long.
 """
@@ -53,7 +55,10 @@ _GAIN_MAX: Final = 4.5
 The calls that one pause or reset affects are not independent, so a proof needs two intervals.
 """
 IDENTITIES_MAX: Final = 256
-"""The number of identities with their own evidence. Any others share one, which bounds the work."""
+"""The number of identities with their own evidence, which bounds the work.
+
+The further subjects of a trust rule share one, and so do all further static identities.
+"""
 
 Signal = Literal["errors", "overdue", "client_errors", "latency"]
 _SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
@@ -64,7 +69,7 @@ class Finding(msgspec.Struct, frozen=True):
 
     signal: Signal
     only_identity: str | None
-    """The identity that the proof depends on, or None if several identities support it."""
+    """The identity or tenant that the proof depends on, or None if several tenants support it."""
 
 
 class _Evidence:
@@ -136,12 +141,16 @@ class Comparison:
 
     def __init__(self) -> None:
         self._consumers: dict[str, _Consumer] = {}
+        self._shares = SharedLimit(IDENTITIES_MAX)
         self._interval = 0
 
     def add(self, identity: str, new: Counts, old: Counts) -> None:
         """Add one report's calls to the new and the old version."""
         if identity not in self._consumers:
-            identity = identity if len(self._consumers) < IDENTITIES_MAX else ""
+            if self._shares.room(identity):
+                self._shares.add(identity)
+            else:
+                identity = "" if (tenant := tenant_of(identity)) == identity else tenant
             self._consumers.setdefault(identity, _Consumer())
         consumer = self._consumers[identity]
         consumer.new.add(new)
@@ -164,17 +173,21 @@ class Comparison:
             consumer.compared = 0
 
     def forget(self, identities: Collection[str]) -> None:
-        """Drop the reports of some identities."""
-        for identity in identities:
-            self._consumers.pop(identity, None)
+        """Drop the reports of some identities or tenants."""
+        for party in identities:
+            self._consumers = dict(self._others(party))
+
+    def _others(self, without: str | None) -> Iterator[tuple[str, _Consumer]]:
+        """Yield the consumers, except those of an identity or a tenant."""
+        return (each for each in self._consumers.items() if without not in parties_of(each[0]))
 
     def compared(self, *, without: str | None = None) -> int:
         """Return the number of compared calls that the new version has served in this step."""
-        return sum(each.compared for name, each in self._consumers.items() if name != without)
+        return sum(each.compared for _, each in self._others(without))
 
     def calls(self, *, without: str | None = None) -> int:
         """Return the number of calls to either version since the comparison began."""
-        return sum(each.calls for name, each in self._consumers.items() if name != without)
+        return sum(each.calls for _, each in self._others(without))
 
     def finding(self) -> Finding | None:
         """Return the strongest proof that the new version is worse, if there is one."""
@@ -189,18 +202,29 @@ class Comparison:
     def _find(self, signal: Signal) -> Finding | None:
         own = {name: _mixed(each.evidence[signal].logs) for name, each in self._consumers.items()}
         # A fault may affect only a few consumers. Testing each of them needs a higher threshold.
-        provers = sum(strength >= _PROOF + log(len(own)) for strength in own.values())
+        provers = [name for name, strength in own.items() if strength >= _PROOF + log(len(own))]
         if not provers and self._strength(signal) < _PROOF:
             return None
-        strongest = max(own, key=own.__getitem__)
-        is_confirmed = provers > 1 or self._strength(signal, without=strongest) >= _SUPPORT
-        return Finding(signal, None if is_confirmed else strongest)
+        for party in parties_of(max(own, key=own.__getitem__)):
+            has_other_prover = any(party not in parties_of(name) for name in provers)
+            if not has_other_prover and self._strength(signal, without=party) < _SUPPORT:
+                return Finding(signal, party)
+        return Finding(signal, None)
 
     def _strength(self, signal: Signal, *, without: str | None = None) -> float:
+        by_tenant: dict[str, list[list[float]]] = {}
+        for name, each in self._others(without):
+            by_tenant.setdefault(tenant_of(name), []).append(each.evidence[signal].logs)
         logs = [
-            each.evidence[signal].logs for name, each in self._consumers.items() if name != without
+            [max(sum(some), _FLOOR) for some in zip(*subjects, strict=True)]
+            for subjects in by_tenant.values()
         ]
         return _mixed([sum(some) for some in zip(*logs, strict=True)]) if logs else 0.0
+
+
+def parties_of(identity: str) -> tuple[str, str]:
+    """Return the names under which an identity's reports can be disputed or overruled."""
+    return identity, tenant_of(identity)
 
 
 def _mixed(logs: Sequence[float]) -> float:

@@ -12,7 +12,12 @@ from msgspec.structs import replace
 from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, upper_bound_s
-from waypost._server.features.traffic.rollouts.comparison import Comparison, Finding, total_of
+from waypost._server.features.traffic.rollouts.comparison import (
+    Comparison,
+    Finding,
+    parties_of,
+    total_of,
+)
 
 CALLS_MIN: Final = 50
 """The number of calls that the new version must serve without an error in each step.
@@ -85,7 +90,7 @@ class Progress:
     def add(self, identity: str, by_version: Mapping[str, Counts]) -> None:
         """Add a consumer's report."""
         rollout = self.rollout
-        if identity not in rollout.overruled:
+        if not any(party in rollout.overruled for party in parties_of(identity)):
             new = by_version.get(rollout.version) or Counts()
             old = total_of(by_version[each] for each in by_version if each in rollout.baseline)
             self._comparison.add(identity, new, old)
@@ -115,8 +120,10 @@ class Progress:
             why = f"Version {rollout.version} had no healthy instance for {LOST_MS // 1000} s."
             return in_state(rule, "rolled_back", why, now_ms)
         accuser = None if finding is None else finding.only_identity
-        if accuser and self._comparison.compared(without=accuser) >= CALLS_MIN:
-            return in_state(rule, "paused", _DISPUTED, now_ms, accuser)
+        # Name the whole tenant if possible, or its subjects could pause the rollout in turn.
+        for party in reversed(parties_of(accuser)) if accuser else ():
+            if self._comparison.compared(without=party) >= CALLS_MIN:
+                return in_state(rule, "paused", _DISPUTED, now_ms, party)
         is_held = now_ms - rollout.since_ms >= rollout.hold_ms
         self._waiting = self._obstacle(finding, elapsed_s, has_instance, is_held)
         if has_instance and not is_confirmed:
@@ -137,7 +144,7 @@ class Progress:
         )
 
     def _is_decisive(self, finding: Finding, elapsed_s: float) -> bool:
-        """Return True if several identities support a finding, or no other one can test it."""
+        """Return True if several tenants support a finding, or no other one can test it."""
         if finding.only_identity is None:
             return True
         if elapsed_s < _HEARD_ALL_S:
