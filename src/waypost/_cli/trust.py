@@ -51,6 +51,12 @@ def trust() -> None:
     help="The longest time that a token stays valid after its login.",
 )
 @click.option(
+    "--jwks-url",
+    default="",
+    metavar="URL",
+    help="Request the issuer's keys from URL instead of using OIDC discovery.",
+)
+@click.option(
     "--jwks-file",
     default="",
     metavar="FILE",
@@ -84,6 +90,7 @@ def add(
     lowercase_name: bool,
     grants: Grants,
     lifetime: float,
+    jwks_url: str,
     jwks_file: str,
     issuer_ca_file: str,
     issuer_token_file: str,
@@ -104,6 +111,7 @@ def add(
         tuple(sorted(required)),
         grants,
         lifetime_ms=round(lifetime * 1000),
+        jwks_url=jwks_url,
         jwks_file=jwks_file,
         ca_file=issuer_ca_file,
         token_file=issuer_token_file,

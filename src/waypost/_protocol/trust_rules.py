@@ -74,6 +74,8 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The file on each node that holds a bearer token for discovery, or "" to send none."""
     lowercases_name: bool = False
     """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
+    jwks_url: str = ""
+    """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
     serial: int = 0
     """A number that the catalog changes with the rule and on a revocation, to get new tokens."""
 
@@ -169,11 +171,17 @@ def validate_trust_rule(rule: TrustRule) -> None:
     for field in ("issuer", "audience"):
         if not getattr(rule, field):
             raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
-    if not rule.jwks_file and not is_safe_url(rule.issuer):
+    if rule.jwks_file and (rule.jwks_url or rule.ca_file or rule.token_file):
         raise Invalid(
-            "The issuer is not an https:// URL, so its keys cannot be fetched safely. Use such a "
-            "URL, or pass --jwks-file.",
-            field="issuer",
+            "A rule with --jwks-file sends no request to its issuer. Omit --jwks-url, "
+            "--issuer-ca-file and --issuer-token-file.",
+            field="jwks_file",
+        )
+    if not rule.jwks_file and not is_safe_url(rule.jwks_url or rule.issuer):
+        raise Invalid(
+            "The keys cannot be fetched safely. Use an https:// URL for --jwks-url or else for "
+            "--issuer, or pass --jwks-file.",
+            field="jwks_url" if rule.jwks_url else "issuer",
         )
     _validate_claims(rule)
     if rule.grants.admin:

@@ -112,6 +112,8 @@ def test_name_has_dots_only_if_it_names_no_service(grant: str) -> None:
         replace(RULE, grants=Grants(admin=True)),
         replace(RULE, lifetime_ms=0),
         replace(RULE, jwks_file="keys"),
+        replace(RULE, jwks_url="http://issuer"),
+        replace(RULE, jwks_file="/keys", jwks_url=RULE.issuer),
         requiring(),
         requiring(*(f"c{number}=a" for number in range(9))),
         requiring("sub"),

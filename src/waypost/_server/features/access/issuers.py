@@ -1,22 +1,21 @@
 """Verify JWTs with the keys of a trust rule's issuer.
 
-Keys come only from the rule's JWKS file or from its issuer's OIDC discovery document. Headers of a
+Keys come only from the sources that the rule names (see ``key_documents``). Headers of a
 JWT that name or contain a key, such as ``jku`` and ``jwk``, are ignored.
 """
 
 import asyncio
-import json
-import ssl
-import time
+import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-import httpx2
 import jwt
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from waypost._protocol.trust_rules import TrustRule, is_safe_url
+from waypost._protocol.trust_rules import TrustRule
+from waypost._server.features.access.key_documents import FETCH_S, read_key_set
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
@@ -33,16 +32,17 @@ STALE_NS: Final = 6 * 3600 * 10**9
 """How long keys are used while the issuer is down, which leaves time to repair it."""
 _SKEW_S: Final = 10
 """The tolerated difference between the clocks of the issuer and this node."""
-_FETCH_S: Final = 3.0
-"""The timeout for each step of a request to the issuer. Clients do not wait much longer."""
 _WAIT_S: Final = 1.0
 """How long a JWT with an unknown key waits for newer keys. Such a JWT may also be forged."""
 STUCK_S: Final = 20
 """The time after which a fetch counts as failed. File reads and name lookups have no timeout."""
-_DOCUMENT_BYTES_MAX: Final = 256 << 10
-"""The maximum size of an issuer's response, which is enough for hundreds of keys."""
-_KEYS_MAX: Final = 32
+_KEYS_MAX: Final = 8
 """The maximum number of keys that are tried for one JWT, which bounds the work for a forged one."""
+_RSA_BITS_MAX: Final = 8_192
+_RSA_EXPONENT_MAX: Final = 2**32
+"""The largest RSA keys, which bound the time for a check. Issuers use 4,096 bits and 65,537."""
+_PUBLIC_FIELDS: Final = ("kty", "kid", "use", "alg", "crv", "x", "y", "n", "e")
+"""The fields of a key that are read. The library would take long to validate a private key."""
 _FAILURE_CHARS_MAX: Final = 300
 """The maximum length of the reason for a failed fetch, which can quote the issuer's response."""
 
@@ -64,7 +64,7 @@ class Issuer:
     """The cached keys of one issuer."""
 
     def __init__(self, rule: TrustRule, clock: Callable[[], int]) -> None:
-        """Use only the issuer and the files of ``rule``, so that several rules can share keys."""
+        """Use only the key source of ``rule``, so that several rules can share the keys."""
         self._rule = rule
         self._clock = clock
         self._keys: list[_Key] = []
@@ -108,7 +108,7 @@ class Issuer:
         if self._fetching or self._clock() - self._requested_ns >= RETRY_NS:
             if not self._fetching:
                 self._requested_ns = self._clock()
-            await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried else _FETCH_S)
+            await asyncio.wait([self.fetch()], timeout=_WAIT_S if tried else FETCH_S)
         if not self.has_keys:
             raise Unavailable(
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
@@ -151,8 +151,11 @@ class Issuer:
     def fetch(self) -> "asyncio.Future[list[_Key]]":
         """Start to load the keys unless a fetch is in progress, and return the fetch."""
         if self._fetching is None:
-            loop, self.attempted_ns = asyncio.get_running_loop(), self._clock()
-            self._fetching = loop.run_in_executor(None, _load_keys, self._rule)
+            self.attempted_ns, result = self._clock(), Future[list[_Key]]()
+            # A few slow issuers would occupy all threads of a pool, and delay the node's exit.
+            args = self._rule, result
+            threading.Thread(target=_load_keys, args=args, name="waypost-keys", daemon=True).start()
+            self._fetching = asyncio.wrap_future(result)
             self._fetching.add_done_callback(self._fetched)
         return self._fetching
 
@@ -162,66 +165,30 @@ class Issuer:
             self._keys, self._fetched_ns = fetch.result(), self._clock()
             self._failure = "" if self._keys else "the key set has no supported signing key"
         else:  # The repr of a decoding error would contain the whole file.
-            why = f"{type(error).__name__}: {error}"
-            self._failure = why.splitlines()[0][:_FAILURE_CHARS_MAX]
+            why = f"{type(error).__name__}: {error}".splitlines()[0][:_FAILURE_CHARS_MAX]
+            self._failure = "".join(filter(str.isprintable, why))
 
 
-def _load_keys(rule: TrustRule) -> list[_Key]:
-    if rule.jwks_file:
-        with Path(rule.jwks_file).open("rb") as file:
-            content = file.read(_DOCUMENT_BYTES_MAX)
-        try:
-            document = json.loads(content)
-        except ValueError:
-            document = None
-    else:
-        document = _discover(rule)
-    match document:
-        case {"keys": list()}:
-            return [key for entry in document["keys"] if (key := _key_of(entry))]
-        case _:
-            raise ValueError(f"{rule.jwks_file or 'the document'} is not a JSON Web Key Set")
+def _load_keys(rule: TrustRule, result: Future[list[_Key]]) -> None:
+    if not result.set_running_or_notify_cancel():
+        return
+    try:
+        result.set_result([key for entry in read_key_set(rule) if (key := _key_of(entry))])
+    except Exception as error:  # noqa: BLE001 - the node reports it as the issuer's failure
+        result.set_exception(error)
 
 
 def _key_of(entry: Any) -> _Key | None:
     try:
-        jwk = jwt.PyJWK(entry)
-    except jwt.PyJWTError:
+        jwk = jwt.PyJWK({name: entry[name] for name in _PUBLIC_FIELDS if name in entry})
+    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
         return None  # RFC 7517 says to ignore unsupported keys.
     if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in (None, "sig"):
+        return None
+    if isinstance(key := jwk.key, RSAPublicKey) and (
+        key.key_size > _RSA_BITS_MAX or key.public_numbers().e > _RSA_EXPONENT_MAX
+    ):
         return None
     # Only an RSA key leaves a choice, because the curve of any other key implies its algorithm.
     is_open = jwk.key_type == "RSA" and not entry.get("alg")
     return _Key(jwk, _RSA if is_open else (jwk.algorithm_name,))
-
-
-def _discover(rule: TrustRule) -> Any:
-    try:
-        context = ssl.create_default_context(cafile=rule.ca_file or None)
-    except OSError as error:  # The error does not name the file.
-        raise ValueError(f"{rule.ca_file} cannot be loaded: {error.strerror}") from None
-    token = rule.token_file and Path(rule.token_file).read_text().strip()
-    if not (token.isascii() and token.isprintable()):  # The HTTP library's error would quote it.
-        raise ValueError(f"{rule.token_file} does not contain a bearer token")
-    headers = {"Accept-Encoding": "identity"}
-    if token:
-        headers["Authorization"] = f"Bearer {token}"
-    with httpx2.Client(verify=context, headers=headers, timeout=_FETCH_S, trust_env=False) as http:
-        discovery = _get(http, f"{rule.issuer.rstrip('/')}/.well-known/openid-configuration")
-        if discovery["issuer"] != rule.issuer:
-            raise ValueError("the discovery document belongs to another issuer")
-        url = discovery["jwks_uri"]
-        if not is_safe_url(url) or (rule.issuer.startswith("https") and url[:6] != "https:"):
-            raise ValueError("the jwks_uri is not an https:// URL")
-        return _get(http, url)
-
-
-def _get(http: httpx2.Client, url: str) -> Any:
-    body, deadline = b"", time.monotonic() + 2 * _FETCH_S
-    with http.stream("GET", url) as response:
-        response.raise_for_status()
-        for chunk in response.iter_raw():
-            body += chunk
-            if len(body) > _DOCUMENT_BYTES_MAX or time.monotonic() > deadline:
-                raise ValueError(f"the response from {url} is too large or too slow")
-    return json.loads(body)

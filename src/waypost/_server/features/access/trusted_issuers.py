@@ -29,12 +29,12 @@ A check takes up to a millisecond per key, so one sender can use only a little o
 """
 _SECOND_NS: Final = 1_000_000_000
 
-_Source = tuple[str, str, str, str]
+_Source = tuple[str, ...]
 
 
 def _source_of(rule: TrustRule) -> _Source:
     """Return the fields that select a rule's keys. Rules with the same source share an issuer."""
-    return rule.issuer, rule.jwks_file, rule.ca_file, rule.token_file
+    return rule.issuer, rule.jwks_file, rule.jwks_url, rule.ca_file, rule.token_file
 
 
 def _has_audience(claims: dict[str, Any], audience: str) -> bool:
@@ -142,7 +142,7 @@ class TrustedIssuers:
         if rules and not self._begin_import().done():
             return
         self._issuers = {_source_of(rule): self._issuer_of(rule) for rule in rules}
-        # Start only one fetch per second, because the node's other work needs the same threads.
+        # Start only one fetch per second, because each takes CPU time to load the CAs.
         if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
             min(due, key=lambda issuer: issuer.attempted_ns).fetch()
 
