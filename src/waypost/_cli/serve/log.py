@@ -5,11 +5,14 @@ is written reports the number of dropped lines. Windows cannot report a full pip
 there until the pipe is read.
 """
 
+import copy
 import logging
+import math
 import os
 import select
 import time
 from contextlib import suppress
+from traceback import walk_tb
 from typing import Final
 
 from waypost._cli.terminal import is_writable, visible
@@ -26,6 +29,8 @@ The limit is below Linux's PIPE_BUF, so a line is written in one piece there.
 """
 _PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", _LINE_BYTES_MAX)
 """The size of a write that cannot block once a pipe is writable. It is only 512 on macOS."""
+TRACEBACK_EVERY_S: Final = 60.0
+"""The minimum time between tracebacks of one bug, which a client could otherwise repeat at will."""
 
 
 class OneLine(logging.Formatter):
@@ -46,9 +51,24 @@ class Unhindered(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self._dropped = 0
+        self._tracebacks: dict[tuple[object, ...], tuple[float, int]] = {}
+        """When each bug was last logged, and how often it has occurred since."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record, or count it as dropped if stderr is not ready."""
+        """Write the record, unless it repeats a traceback or stderr is not ready."""
+        repeats = 0
+        if record.exc_info:
+            kind, _, traceback = record.exc_info
+            places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(traceback)]
+            bug, now_s = (record.pathname, record.lineno, kind, *places[-1:]), time.monotonic()
+            logged_s, repeats = self._tracebacks.get(bug, (-math.inf, 0))
+            if now_s - logged_s < TRACEBACK_EVERY_S:
+                self._tracebacks[bug] = logged_s, repeats + 1
+                return
+            self._tracebacks[bug] = now_s, 0
+        if repeats:  # The count precedes the traceback, because a long line is cut off.
+            record = copy.copy(record)
+            record.msg = f"{record.msg} ({repeats} repetitions were not logged.)"
         line = self.format(record)
         if self._dropped:
             line = f"{line} | {self._dropped} earlier lines were dropped."

@@ -1,0 +1,29 @@
+"""A client that can trigger a bug cannot fill the log of a node or an agent."""
+
+import logging
+
+import pytest
+
+from waypost._cli.serve import log
+
+
+def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(log, "write_now", lambda line: lines.append(line) is None)
+    logger = logging.Logger("test")  # noqa: LOG001
+    logger.addHandler(log.Unhindered())
+
+    def fail(error: Exception) -> None:
+        try:
+            raise error
+        except Exception:
+            logger.exception("A request failed.")
+
+    for number in range(5):
+        fail(KeyError(number))
+    fail(ValueError())
+    monkeypatch.setattr(log, "TRACEBACK_EVERY_S", 0)
+    fail(KeyError())
+
+    assert ["KeyError" in line for line in lines] == [True, False, True]
+    assert "4 repetitions" in lines[2]
