@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import jwt
@@ -16,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.features.access.key_documents import FETCH_S, read_key_set
+from waypost._server.features.access.signature_checks import InTurn, at_once
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
@@ -92,7 +94,7 @@ class Issuer:
         interval_ns = RETRY_NS if self._failure else REFRESH_NS
         return not self._fetching and self._clock() - self.attempted_ns >= interval_ns
 
-    async def verify(self, text: str, audience: str) -> None:
+    async def verify(self, text: str, audience: str, in_turn: InTurn = at_once) -> None:
         """Check the signature, algorithm, issuer, audience and validity period of a JWT.
 
         Raises:
@@ -101,7 +103,8 @@ class Issuer:
             Unavailable: This node has no recent keys of the issuer.
         """
         tried = self._keys if self.has_keys else None
-        if tried and self._is_signed(text, audience):
+        is_signed = partial(self._is_signed, text, audience)
+        if tried and await in_turn(is_signed):
             return
         # The issuer may have a new key, even if this node has just fetched the keys by itself.
         # Nomad creates its first key shortly after its start, and does not retry a refused login.
@@ -114,7 +117,7 @@ class Issuer:
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
                 "status'."
             )
-        if self._keys is tried or not self._is_signed(text, audience):
+        if self._keys is tried or not await in_turn(is_signed):
             raise Unauthenticated(
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )

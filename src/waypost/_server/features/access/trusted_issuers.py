@@ -5,8 +5,6 @@ fails, and has recent keys when an outage of the issuer begins.
 """
 
 import asyncio
-import time
-from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -14,19 +12,15 @@ from typing import TYPE_CHECKING, Any, Final
 from waypost._protocol.claims import select_claims
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.trust_rules import JWT_CHARS_MAX, Match, Mismatch, TrustRule, match_claims
+from waypost._server.features.access.signature_checks import InTurn, SignatureChecks
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
-from waypost.errors import Overloaded, TokenExpired, Unauthenticated, Unavailable
+from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.features.access.issuers import Issuer
 
-FAILURES_PER_SECOND: Final = 20
-"""The number of invalid JWTs per second that a node checks for one sender.
-
-A check takes up to a millisecond per key, so one sender can use only a little of the node's time.
-"""
 _SECOND_NS: Final = 1_000_000_000
 
 _Source = tuple[str, ...]
@@ -51,8 +45,7 @@ class TrustedIssuers:
         self._node = node
         self._issuers: dict[_Source, Issuer] = {}
         self._import: asyncio.Future[object] | None = None
-        self._failures: Counter[tuple[str, bool]] = Counter()
-        """The number of each sender's current and old JWTs in this second that are not valid."""
+        self._checks = SignatureChecks()
         self._ticked_ns = node.clock()
         node.on_tick.append(self._tick)
         node.problems.add(self._problems, is_private=True)
@@ -63,8 +56,12 @@ class TrustedIssuers:
         Raises:
             Unauthenticated: No rule accepts the JWT.
             Unavailable: The issuer's keys cannot be loaded.
-            Overloaded: ``sender`` has sent too many invalid JWTs.
+            Overloaded: The account ``sender`` has too many logins in progress.
         """
+        with self._checks.login(sender) as in_turn:
+            return await self._verify(text, in_turn)
+
+    async def _verify(self, text: str, in_turn: InTurn) -> tuple[TrustRule, Match]:
         rules = sorted(self._node.catalog.identities.rules.items())
         refusal: Unauthenticated | Unavailable = not_admitted(
             self._node,
@@ -77,17 +74,7 @@ class TrustedIssuers:
         from waypost._server.features.access.issuers import unverified_claims
 
         await pause()
-        claims, failures = unverified_claims(text), self._failures
-        # An issuer's outage makes all workloads send old JWTs, which must not block the new ones.
-        is_old = isinstance(exp := claims.get("exp"), int | float) and exp < time.time()
-        key = sender, is_old
-        if failures[key] >= FAILURES_PER_SECOND:
-            raise Overloaded(
-                f"Too many logins from {sender} have failed. Fix or stop the clients that send "
-                "invalid JWTs, and try again.",
-                retry_after=1.0,
-            )
-        failures[key] += 1  # Count it now, because more JWTs arrive while it waits for keys.
+        claims = unverified_claims(text)
         subject = claims.get("sub")
         for _, rule in rules:
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
@@ -97,7 +84,7 @@ class TrustedIssuers:
                 continue
             name = match.name
             try:
-                await self._issuer_of(rule).verify(text, rule.audience)
+                await self._issuer_of(rule).verify(text, rule.audience, in_turn)
             except (Unauthenticated, Unavailable) as error:
                 # Two clusters can use the same issuer name with different keys.
                 refusal = refusal if isinstance(refusal, TokenExpired) else error
@@ -105,7 +92,6 @@ class TrustedIssuers:
                     for callback in self.on_expired_jwt:
                         callback(f"{name}@{rule.name}")
             else:
-                failures[key] -= 1
                 return rule, match
         raise refusal
 
@@ -137,7 +123,6 @@ class TrustedIssuers:
         if (now_ns := self._node.clock()) - self._ticked_ns < _SECOND_NS:
             return
         self._ticked_ns = now_ns
-        self._failures = Counter()
         rules = self._node.catalog.identities.rules.values()
         if rules and not self._begin_import().done():
             return

@@ -35,6 +35,7 @@ from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.tenants import account_at
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
@@ -75,16 +76,17 @@ class WorkloadLogins:
         Raises:
             Unauthenticated: No rule accepts the JWT, or the connection is not private.
             Unavailable: The issuer's keys cannot be loaded, or the token cannot be stored.
-            Overloaded: The client has sent too many invalid JWTs.
+            Overloaded: The client has too many logins in progress.
             Rejected: The identity or its rule has reached a limit.
         """
         if client.is_exposed:
             raise Unauthenticated("A JWT is accepted from other machines only over TLS.")
         if self._node.is_blank:
             raise Unavailable("This node has not yet received the catalog. Try another node.")
-        # A renewal counts toward its identity, so a forger at the same address cannot block it.
+        # A renewal counts toward its identity, so a forger at the same address cannot delay it.
         known = client.principal
-        sender = known.identity.name if known and known.has_token else network_of(client.address)
+        anonymous = account_at(network_of(client.address))
+        sender = known.identity.name if known and known.has_token else anonymous
         rule, (name, claims) = await self.issuers.verify(text, sender)
         node, identity = self._node, f"{name}@{rule.name}"
         subject, stored = str(claims["sub"]), node.catalog.identities.by_name.get(identity)

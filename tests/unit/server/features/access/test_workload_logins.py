@@ -48,6 +48,7 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.access import (
     issuers,
     refused_logins,
+    signature_checks,
     trusted_issuers,
     workload_logins,
 )
@@ -55,6 +56,7 @@ from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness
+from waypost._server.tenants import account_at
 from waypost.errors import Denied, Invalid, Overloaded, TokenExpired, Unauthenticated, Unavailable
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
@@ -443,37 +445,48 @@ async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRul
         assert verified == accepted
 
 
-async def test_throttling_of_forged_logins_does_not_block_renewals(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+async def test_forged_logins_do_not_block_valid_ones_from_their_address(
+    node: Server, rule: TrustRule
 ) -> None:
-    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 2)
-    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
     await administer(node, "trust", rule=rule)
-    token = (await log_in(node, signed())).token
-    for error in Unauthenticated, Unauthenticated, Overloaded:
-        with pytest.raises(error):
-            await log_in(node, signed(OTHER_KEY))
-    async with httpx2.AsyncClient(timeout=30, verify=False) as http:
-        url = f"http://{node.addresses['http']}/v1/acl/login"
-        assert (await http.post(url, json={"BearerToken": signed()})).status_code == 429
+    verify, forged = node.features.workload_logins.issuers.verify, signed(OTHER_KEY)
+    flood = [verify(forged, account_at("127.0.0.1")) for _ in range(100)]
 
-    async with connected(node, token) as peer:
-        await peer.receive(wire.PIECE, peer.request(wire.LOGIN, signed()))
-    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 0)
-    node.node.tick()
+    *errors, valid = await asyncio.gather(*flood, log_in(node, signed()), return_exceptions=True)
+
+    assert set(map(type, errors)) == {Unauthenticated}
+    assert not isinstance(valid, BaseException)
+
+
+async def test_expired_jwts_do_not_block_current_ones(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    verify, expired = node.features.workload_logins.issuers.verify, signed(exp=1)
+    for _ in range(50):
+        with pytest.raises(TokenExpired):
+            await verify(expired, account_at("127.0.0.1"))
+
     await log_in(node, signed())
 
 
-async def test_expired_jwts_do_not_block_current_ones(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+async def test_full_queue_of_an_address_does_not_block_renewals(
+    node: Server, rule: TrustRule
 ) -> None:
-    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 1)
-    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
     await administer(node, "trust", rule=rule)
-    for error in TokenExpired, Overloaded:
-        with pytest.raises(error):
-            await log_in(node, signed(exp=1))
+    token = (await log_in(node, signed())).token
+    checks = node.features.workload_logins.issuers._checks
+    with contextlib.ExitStack() as flood:
+        with contextlib.suppress(Overloaded):
+            while True:
+                flood.enter_context(checks.login(account_at("127.0.0.1")))
+        async with httpx2.AsyncClient(timeout=30, verify=False) as http:
+            url, body = f"http://{node.addresses['http']}/v1/acl/login", {"BearerToken": signed()}
+            renewed = await http.post(url, json=body, headers=bearer(token))
+            refused = await http.post(url, json=body)  # It follows on the same connection.
+        async with connected(node, token) as peer:
+            await peer.receive(wire.PIECE, peer.request(wire.LOGIN, signed()))
 
+    assert (renewed.status_code, refused.status_code) == (200, 429)
+    assert "the address 127.0.0.1" in refused.text
     await log_in(node, signed())
 
 
@@ -511,8 +524,8 @@ async def test_client_uses_its_caches_until_it_can_log_in_again(
 async def test_logins_that_wait_for_keys_are_throttled(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trusted_issuers, "FAILURES_PER_SECOND", 2)
-    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 10**15)
+    monkeypatch.setattr(signature_checks, "LOGINS_MAX", 4)
+    node.features.workload_logins.issuers._checks = signature_checks.SignatureChecks()
     await administer(node, "trust", rule=rule)
     monkeypatch.setattr(issuers, "RETRY_NS", 0)  # Each unknown key then waits for a fetch.
     verify, forged = node.features.workload_logins.issuers.verify, signed(OTHER_KEY)

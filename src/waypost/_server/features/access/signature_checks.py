@@ -1,0 +1,101 @@
+"""Limit the CPU time that the signatures of JWTs take, without refusing valid JWTs.
+
+Only its signature tells a valid JWT from a forged one, and both may come from the same proxy or
+agent. Any limit on failures would therefore let a forger block the logins at its address. The
+checks wait for their turn instead, so a flood delays those logins, and hardly delays any others.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from functools import partial
+from time import thread_time
+from typing import Final
+
+from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.tenants import FairQueue, SharedLimit, describe
+from waypost.errors import Overloaded
+
+CPU_PERCENT: Final = 25
+"""The share of the node's time that checks may take. It suffices for about 1,000 per second."""
+LOGINS_MAX: Final = 4_096
+"""The maximum number of logins that wait for a check or for keys.
+
+One address may have a quarter of them, which take about a second to check.
+"""
+_BURST_S: Final = 0.1
+"""How far the checks may run ahead of their share, so that ordinary logins need no timer."""
+
+Check = Callable[[], bool]
+InTurn = Callable[[Check], Awaitable[bool]]
+"""A function that runs a check when it is the sender's turn, and returns its result."""
+
+
+async def at_once(check: Check) -> bool:
+    """Run a check without waiting for a turn."""
+    return check()
+
+
+class SignatureChecks:
+    """The queue of a node's signature checks, in which tenants and addresses take turns."""
+
+    def __init__(self) -> None:
+        self._logins = SharedLimit(LOGINS_MAX)
+        self._queue = FairQueue[tuple[str, Check, asyncio.Future[bool]]]()
+        self._paid_until_s = 0.0
+        """The time from which the checks so far are within their share."""
+        self._is_scheduled = False
+
+    @contextmanager
+    def login(self, account: str) -> Generator[InTurn]:
+        """Count a login in progress, and yield the function that runs its checks.
+
+        Raises:
+            Overloaded: The account has too many logins in progress.
+        """
+        if not self._logins.room(account):
+            raise Overloaded(
+                f"Too many logins of {describe(account)} are in progress. Fix or stop the clients "
+                "that send invalid JWTs, and try again.",
+                retry_after=1.0,
+            )
+        self._logins.add(account)
+        try:
+            yield partial(self._in_turn, account)
+        finally:
+            self._logins.add(account, -1)
+
+    async def _in_turn(self, account: str, check: Check) -> bool:
+        result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._queue.push(account, (account, check, result))
+        if not self._is_scheduled:
+            self._run()
+        try:
+            return await result
+        finally:
+            if result.cancelled():  # The check counts until its turn, which bounds the queue.
+                self._logins.add(account)
+
+    def _run(self) -> None:
+        loop, slices = asyncio.get_running_loop(), scheduler()
+        self._is_scheduled = True
+        while self._queue:
+            if (wait_s := self._paid_until_s - _BURST_S - loop.time()) > 0:
+                loop.call_later(wait_s + _BURST_S / 10, self._run)
+                return
+            if not slices.has_time():
+                slices.defer(self._run, Priority.INPUT)
+                return
+            began_s, waiting = thread_time(), self._queue.pop()
+            assert waiting is not None
+            account, check, result = waiting
+            if result.cancelled():
+                self._logins.add(account, -1)
+                continue
+            try:
+                result.set_result(check())
+            except Exception as error:  # noqa: BLE001 - the login raises it
+                result.set_exception(error)
+            cost_s = (thread_time() - began_s) * 100 / CPU_PERCENT
+            self._paid_until_s = max(self._paid_until_s, loop.time()) + cost_s
+        self._is_scheduled = False
