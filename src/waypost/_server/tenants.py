@@ -35,6 +35,11 @@ def account_at(network: str, *, is_tenant: bool = False) -> str:
     return f"{network}@{'' if is_tenant else _NO_TOKEN}"
 
 
+def is_address(account: str) -> bool:
+    """Return True if an account is a result of ``account_at``."""
+    return account.endswith(("@", f"@{_NO_TOKEN}"))
+
+
 def describe(party: str) -> str:
     """Return the name of an account or a tenant, for use in an error message."""
     name, at, rule = party.partition("@")

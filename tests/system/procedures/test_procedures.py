@@ -30,6 +30,7 @@ ELSEWHERE = {
     "Read the health signals": "tests/system/operations/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
+    "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
 SLOW = {"alerts", "upkeep"}
 """The scenarios that only ``make test-long`` runs."""

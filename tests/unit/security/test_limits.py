@@ -125,7 +125,10 @@ async def test_idle_anonymous_connections_count_per_address(server: LocalServer)
         for _ in range(3)
     ]
 
-    assert b" 429 " in await idle[2][0].readline()
+    assert await idle[0][0].read() == b""
+    for reader, writer in idle[1:]:
+        writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+        assert b" 200 " in await reader.readline()
     assert (await put(server, await allow(server, "orders"), "orders/1")).is_success
     for _reader, writer in idle:
         writer.close()

@@ -139,7 +139,7 @@ class _Tunnel(asyncio.Protocol):
 
     async def exchange(self, message: bytes) -> BufferedResponse:
         """Send a message and return the response, which is empty for the native frame."""
-        if self._transport is None:
+        if self._transport is None or self._transport.is_closing():
             raise NotSent("The node closed the connection.")
         loop = asyncio.get_running_loop()
         self._response = loop.create_future()
@@ -166,6 +166,12 @@ class _Tunnel(asyncio.Protocol):
         )
 
     def data_received(self, data: bytes) -> None:
+        try:
+            self._parse(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade, WaypostError, ValueError):
+            self.abort()  # The request in progress fails when the connection is lost.
+
+    def _parse(self, data: bytes) -> None:
         if self._frames is None:
             self._parser.feed_data(data)
             return
@@ -173,6 +179,10 @@ class _Tunnel(asyncio.Protocol):
             self._frames = None
             is_refused = kind == wire.FAULT
             self._finish(error_of(wire.decode_fault(body)) if is_refused else BufferedResponse.of())
+
+    def on_message_begin(self) -> None:
+        if self._response is None or self._response.done():
+            self.abort()  # The next request must not receive a response that is not its own.
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if name.lower() not in _HOP_HEADERS:
@@ -184,7 +194,7 @@ class _Tunnel(asyncio.Protocol):
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
         if status == HTTPStatus.MISDIRECTED_REQUEST:
-            self._finish(NotSent("The node is shutting down."))
+            self._finish(NotSent("The node closed the connection."))
         else:
             self._finish(BufferedResponse(status, self._headers, b"".join(self._body)))
         self._headers, self._body = [], []

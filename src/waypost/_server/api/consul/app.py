@@ -21,13 +21,13 @@ from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.consul.unsupported import why_absent
 from waypost._server.api.http_server.app import HttpApi, Response
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.api.http_server.responses import ECHOED_BYTES_MAX, BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PROTOCOL
 from waypost._server.registry.views.interface import ReadView
-from waypost.errors import Unauthenticated, WaypostError
+from waypost.errors import Overloaded, Unauthenticated, WaypostError
 
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
@@ -97,16 +97,16 @@ class ConsulApi(HttpApi[Route[Handler]]):
         if clean == path:
             return request.path.removeprefix(PREFIX)
         # A redirect would have to repeat the token, and clients and proxies log redirects.
-        if not query_token(query):
+        if not query_token(query) and len(clean) + len(query) < ECHOED_BYTES_MAX:
             raise Moved(clean.encode() + (b"?" + query if query else b""))
         return unquote(clean).removeprefix(PREFIX)
 
     async def public_response(
         self, request: Request, error: WaypostError
     ) -> BufferedResponse | None:
-        """Let a client without a valid token log in."""
+        """Let a client log in without a valid token, even if its address has reached a limit."""
         is_login = (request.method, request.path) == ("POST", f"{PREFIX}acl/login")
-        if not is_login or not isinstance(error, Unauthenticated):
+        if not is_login or not isinstance(error, Unauthenticated | Overloaded):
             return None
         PROTOCOL.set(self.name)
         try:

@@ -9,6 +9,10 @@ read about 20% more expensive.
 Responses are sent in request order. The unread part of a request is never parsed as the next
 request. A client that stops reading only delays its own responses. Trailers are discarded, as RFC
 9110, section 6.5.1, allows.
+
+A proxy or an agent may send the requests of different tenants on one connection. A connection
+therefore counts toward a principal only from a request's authentication until its response has been
+sent. While it waits for its client at any other time, it is *idle*, and may be closed to make room.
 """
 
 import asyncio
@@ -25,6 +29,7 @@ import httptools
 
 from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.eager_task import EagerTask
+from waypost._server.api.http_server.eviction import EvictionOrder
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX, RepeatedRequests
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
@@ -40,6 +45,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
@@ -52,6 +58,12 @@ CONNECTIONS_MAX: Final = 32_768
 This limit bounds memory use on systems where the open-file limit is very high. It is twice the
 connections that a tenant may have by default.
 """
+IDLE_FILES_SHARE: Final = 4
+"""The divisor of the open-file limit that gives the maximum number of idle connections.
+
+A tenant's requests in progress may use half of the files, so some remain for the other tenants.
+"""
+FULL: Final = "This node has reached its connection limit. Try another node."
 IDLE_MS: Final = 620_000
 """How long a connection may stay idle between requests.
 
@@ -86,6 +98,7 @@ Ordinary requests and blocking queries are smaller.
 """
 _QUEUED_BYTES: Final = 2_048
 """The approximate memory that a small request uses while it waits for an earlier one."""
+_DISPLACED: Final = "Too many requests without a token are in progress. Send a token, or try again."
 _NOT_READ: Final = (
     b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 )
@@ -118,13 +131,20 @@ class HttpConnections:
         self._files = files
         dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
         self.open: set[HttpConnection] = set()
+        self.idle = EvictionOrder[HttpConnection]()
+        """The idle connections, by network."""
         self.repeated = RepeatedRequests()
         self.is_closing = False
 
-    @property
-    def is_full(self) -> bool:
-        """True if the server cannot accept another connection."""
-        return len(self.open) >= CONNECTIONS_MAX or not self._files.admit("http")
+    def make_room(self, network: str = "") -> bool:
+        """Return True if a client may connect. Close an idle connection if there are too many."""
+        tracker, idle = self.dispatcher.connection_tracker, self.idle
+        is_full = len(self.open) >= CONNECTIONS_MAX
+        if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
+            idle.pop(network).evict()
+        elif idle and (is_full or len(idle) >= self._files.max // IDLE_FILES_SHARE):
+            idle.pop().evict()
+        return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")
 
 
 class HttpConnection(asyncio.Protocol):
@@ -155,6 +175,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._operator, self._agent = operator, agent
         self._client: HttpClient
+        self._network = ""
         self._url = b""
         self._headers: dict[str, str] = {}
         self._header_count = self._header_bytes = 0
@@ -202,16 +223,14 @@ class HttpConnection(asyncio.Protocol):
             operator=self._operator,
             agent=self._agent,
         )
-        if self._connections.is_full:
-            self._refuse(503, "This node has reached its connection limit. Try another node.")
+        client_info.refuse = self._refuse_input
+        self._network = network_of(client_info.address)
+        # A tunnel has been admitted before its handshake was confirmed.
+        if self._agent is None and not self._connections.make_room(self._network):
+            self._refuse(503, FULL)
             return
-        if self._operator is None:
-            try:
-                client_info.count_as_unauthenticated()
-            except Overloaded as error:
-                self._refuse(429, error.message)
-                return
         self._connections.open.add(self)
+        self._note_activity()
         self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
@@ -236,8 +255,12 @@ class HttpConnection(asyncio.Protocol):
         elif self._transport is not None:
             self._transport.close()
 
-    def _release(self) -> None:
+    def _unlist(self) -> None:
         self._connections.open.discard(self)
+        self._connections.idle.discard(self)
+
+    def _release(self) -> None:
+        self._unlist()
         self._client.info.leave()
         if self._timer is not None:
             self._timer.cancel()
@@ -247,17 +270,63 @@ class HttpConnection(asyncio.Protocol):
         self.resume_writing()
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
+        self._client.info.refuse = None
         self._reading, self._parser = None, httptools.HttpRequestParser(None)
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._connections.is_closing
 
     def close(self) -> None:
         """Close the connection unless a request is in progress."""
         self.flush()
-        transport = self._transport
-        if transport is not None and not self._requests and not transport.is_closing():
-            if self._agent is not None:
-                self._is_discarding = True
-                transport.write(_NOT_READ)
-            transport.close()
+        if self._transport is None or self._requests:
+            return
+        if self._agent is None:
+            self._transport.close()
+        elif not self._is_discarding:
+            self._send([_NOT_READ])
+            self._end(is_sending=True)
+
+    def evict(self) -> None:
+        """Close an idle connection, and free its file without waiting for the client."""
+        self._unlist()
+        if self._agent is not None and not self._requests:
+            self.close()  # An agent closes its side at once.
+            return
+        if self._requests:
+            self._refuse_input()
+        self._is_discarding = True
+        self.abort()
+
+    def _note_activity(self) -> None:
+        """Make the connection the newest idle one, unless it counts or its request is running."""
+        connections, requests = self._connections, self._requests
+        is_running = requests and requests[0].is_complete and self._drained is None
+        if self._client.info.is_counted or (is_running and not self._is_discarding):
+            connections.idle.discard(self)
+        elif self._operator is None and self in connections.open:
+            connections.idle.touch(self._network, self)
+
+    def _count_lasting(self) -> None:
+        """Count the connection toward the principal of a request that has not finished at once."""
+        info = self._client.info
+        try:
+            if not info.is_counted:
+                info.count_toward(info.principal)
+        except Overloaded as error:  # The dispatcher checks the limit for all but cached reads.
+            if self._drained is None:
+                self._refuse_input(error.message)
+            else:
+                self.abort()
+        self._note_activity()
+
+    def _forget_user(self) -> None:
+        """Drop the principal and the forwarded address of the request that has ended."""
+        client, info = self._client, self._client.info
+        info.forget()
+        info.address, info.is_exposed = client.address, client.is_exposed
+        self._note_activity()
 
     def abort(self) -> None:
         self.flush()
@@ -271,8 +340,8 @@ class HttpConnection(asyncio.Protocol):
             left_s += self._idle_since_s - self._loop.time()
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._check_idle)
-        elif self._transport is not None:
-            self._transport.close()
+        else:
+            self.close()
 
     # Requests
 
@@ -397,12 +466,22 @@ class HttpConnection(asyncio.Protocol):
         if size == self._held_bytes or self._is_discarding or self._operator is not None:
             return
         try:
-            self._client.info.hold(UNFINISHED, size)
-            self._held_bytes = size
+            self._hold(size)
         except Overloaded as error:
-            # A write that has arrived completely is already running, and needs its response.
-            if len(self._requests) != 1 or self._head_timer or self._requests[0].can_be_refused:
-                self._refuse(429, error.message)
+            self._refuse_input(error.message)
+
+    def _hold(self, size: int) -> None:
+        self._client.info.hold(UNFINISHED, size)
+        self._held_bytes = size
+
+    def _refuse_input(self, why: str = _DISPLACED) -> bool:
+        """Refuse the input that is unfinished or waiting. Return False if that is too late."""
+        if self._is_discarding:
+            return True
+        # A write that has arrived completely is already running, and needs its response.
+        if len(self._requests) != 1 or self._head_timer or self._requests[0].can_be_refused:
+            self._refuse(429, why)
+        return self._is_discarding
 
     def on_message_begin(self) -> None:
         self._is_in_request, self._head_bytes = True, 0
@@ -507,11 +586,15 @@ class HttpConnection(asyncio.Protocol):
                 self._process(request)
         finally:
             self._is_processing = False
+        if self._requests:
+            self._count_lasting()
         if len(self._requests) > 1:
             self.pause_reading()
             self._count_input()
 
     def _process(self, request: Request) -> None:
+        if was_holding := self._held_bytes:  # The request may count toward someone else from now.
+            self._hold(0)
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
             serving = self._dispatcher.serve(request)
@@ -523,6 +606,8 @@ class HttpConnection(asyncio.Protocol):
             request.task = request.awaited = response
             request.awaited_since = time.perf_counter()
             response.add_done_callback(self._end_wait)
+        if was_holding:
+            self._count_input()
 
     def _end_wait(self, _: object) -> None:
         if self._is_discarding:
@@ -535,15 +620,38 @@ class HttpConnection(asyncio.Protocol):
         """Continue with the next request after a handler has ended."""
         if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
             log.error("A request failed with an unexpected error.", exc_info=error)
-        # After a refusal, ``_end`` closes the connection. Aborting it could destroy the response.
-        is_refused = self._is_discarding and isinstance(error, ClientGone)
-        if not (request.is_over or is_refused):
-            self._is_discarding = True
-            self.abort()
         request.task = None  # This breaks a reference cycle.
+        if not request.is_over:
+            self._interrupted(request)
         self.resume_reading()
         if self._requests:
             self._process_pending()
+
+    def _interrupted(self, request: Request) -> None:
+        """Finish a request whose handler has ended without a complete response.
+
+        nginx stops using a node, for all of its clients, if a connection closes before a response.
+        """
+        if self._is_discarding and not request.is_responding:
+            return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
+        if request.can_be_refused and request.is_revoked and not request.head.has_body:
+            again = self._requests[0] = Request(self, self._client, request.head)
+            again.is_complete, again.keeps = True, request.keeps
+            self._hold(0)
+            self._forget_user()
+        elif request.is_responding or (self._agent is not None and request.is_revoked):
+            self._is_discarding = True
+            self.abort()  # An agent knows which requests it may repeat.
+        elif request.can_be_refused:
+            self._send_error(503, "The request was interrupted. Try again.")
+            self._end()
+        else:
+            self._send_error(
+                504,
+                "The request was interrupted, so its outcome is unknown. Read the current state "
+                "before you retry.",
+            )
+            self._end()
 
     # Responses
 
@@ -577,6 +685,7 @@ class HttpConnection(asyncio.Protocol):
         else:
             transport.writelines(parts)
         if self._drained is not None:
+            self._count_lasting()
             # Without TLS, the transport refers to the body, which other connections may share.
             self._unread = max(parts, key=len, default=b"") if self._scheme == "http" else b""
             shared = id(self._unread) if self._unread else None
@@ -610,6 +719,8 @@ class HttpConnection(asyncio.Protocol):
             self._drained.set_result(None)
         if self._drained is not None:
             self._client.info.note_unread(0)
+            if not self._requests or self._requests[0].task is None:
+                self._forget_user()
         self._drained, self._unread = None, b""
         self._process_pending()
         if len(self._requests) < 2:
@@ -633,9 +744,10 @@ class HttpConnection(asyncio.Protocol):
         """Finish the current request, and close the connection if it was the last one."""
         self._requests.popleft()
         if self._held_bytes:
-            self._held_bytes = 0
-            self._client.info.hold(UNFINISHED, 0)
-        if not request.keeps or self._connections.is_closing or request is self._reading:
+            self._hold(0)
+        if self._drained is None:  # Otherwise the unread response still counts.
+            self._forget_user()
+        if not request.keeps:
             self._end()
             return
         self._idle_since_s = self._loop.time()
@@ -648,21 +760,27 @@ class HttpConnection(asyncio.Protocol):
         """
         is_about_first = len(self._requests) == 1 and (status == 429 or self._reading is not None)
         if not self._requests or (is_about_first and self._requests[0].can_be_refused):
-            body = why.encode("ascii", "replace")
-            headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
-            self.write([head_of(status, [*headers, (b"connection", b"close")]), body])
+            self._send_error(status, why)
         self._end()
 
-    def _end(self) -> None:
+    def _send_error(self, status: int, why: str) -> None:
+        body = why.encode("ascii", "replace")
+        headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
+        head = head_of(status, [*headers, (b"connection", b"close")])
+        is_head = self._requests and self._requests[0].method == "HEAD"
+        self.write([head] if is_head else [head, body])
+
+    def _end(self, *, is_sending: bool = False) -> None:
         """Close the connection.
 
-        If the client is still sending a request, first read and discard the remaining input for up
-        to ``LINGER_S`` seconds.
+        If the client is still sending a request, or may be about to, first read and discard the
+        remaining input for up to ``LINGER_S`` seconds.
         """
         assert self._transport is not None
         self.flush()
-        is_whole = not self._is_in_request
+        is_whole = not (self._is_in_request or is_sending)
         self._is_discarding = True
+        self._note_activity()
         self._forget_head()
         self._stop_head_timer()
         for request in self._requests:

@@ -94,6 +94,9 @@ class ApiDispatcher:
             has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
             token_hashes = await api.token_hashes_of(request) if has_login else ()
             principal = self._principal_of(request, api, token_hashes)
+            # Counting is slow, so the connection does it later if that cannot fail, or not at all.
+            if has_login or self.connection_tracker.is_crowded:
+                request.client.info.count_toward(principal)
         except WaypostError as error:
             request.respond(await self._refusal(request, api, error))
             return
@@ -121,6 +124,7 @@ class ApiDispatcher:
         self, request: Request, api: AnyApi, error: WaypostError
     ) -> BufferedResponse:
         if self.mode != "open":
+            request.client.info.forget()
             if (public := await api.public_response(request, error)) is not None:
                 return public
             request.client.info.note_refusal(error)
@@ -129,13 +133,15 @@ class ApiDispatcher:
     def _unwrap(self, request: Request) -> None:
         if self._proxies.networks and not request.client.is_forwarded:
             self._proxies.unwrap(request)
+            client = request.client
+            client.info.address, client.info.is_exposed = client.address, client.is_exposed
 
     def _principal_of(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
     ) -> Principal | None:
         """Authenticate a request and return its principal.
 
-        A connection keeps its principal while it sends the same token and no identity changes.
+        A connection caches the principal of its latest token until an identity changes.
         Raise an error if the credentials or the Host header are rejected.
         """
         client, headers = request.client, request.headers
@@ -145,16 +151,16 @@ class ApiDispatcher:
             if not (token_hashes or client.is_forwarded or query_token(request.query_string)):
                 sent = headers.get("authorization"), headers.get("x-consul-token")
                 credentials = self._access_version, sent
-                if credentials == client.credentials:
+                if credentials == client.cached[0]:
+                    info.principal = client.cached[1]
                     return info.principal
-            client.credentials = None
-            info.address, info.is_exposed = client.address, client.is_exposed
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
-            principal = info.identify(self._token_of(request, api), token_hashes)
+            principal = info.authenticate(self._token_of(request, api), token_hashes)
             # An operator's token depends on the cluster secret, and not on an identity.
-            if type(principal) is Principal and principal.has_token and not info.insecure_reason:
-                client.credentials = credentials
+            is_cacheable = type(principal) is Principal and principal.has_token
+            if is_cacheable and credentials is not None and not info.insecure_reason:
+                client.cached = credentials, principal
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
@@ -206,10 +212,10 @@ class ApiDispatcher:
                 if principal is not None:
                     principal.refresh()
             except Unauthenticated:
-                request.cancel()
+                request.cancel(is_revoked=True)
             is_changed = principal is not None and principal.identity.grants != grants
             if is_changed or (principal is None and mode == "enforced"):
-                request.cancel()
+                request.cancel(is_revoked=True)
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""

@@ -42,8 +42,8 @@ class HttpClient(msgspec.Struct, kw_only=True):
     agent: ForwardingAgent | None = None
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
-    credentials: Hashable = None
-    """The headers that last authenticated ``info.principal``. See ``ApiDispatcher``."""
+    cached: tuple[Hashable, Principal | None] = None, None
+    """The latest valid credentials, and their principal. See ``ApiDispatcher``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):
@@ -67,6 +67,9 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
 class Stream(Protocol):
     """The methods of ``HttpConnection`` that a request needs."""
 
+    @property
+    def is_stopping(self) -> bool: ...
+
     def write(self, parts: list[bytes]) -> None: ...
 
     async def drained(self, size: int = 0, response: Hashable = None) -> None: ...
@@ -87,7 +90,6 @@ class Request:
         "_gone",
         "_is_chunked",
         "_is_gone",
-        "_is_responding",
         "_received",
         "_retained",
         "_waiter",
@@ -99,6 +101,8 @@ class Request:
         "headers",
         "is_complete",
         "is_over",
+        "is_responding",
+        "is_revoked",
         "keeps",
         "method",
         "path",
@@ -118,7 +122,9 @@ class Request:
         """True if the connection stays open after the response."""
         self.body: bytes | None = None if head.has_body else b""
         """The whole body, or None while ``read_body`` would have to wait for it."""
-        self.is_complete = self.is_over = False
+        self.is_complete = self.is_responding = self.is_over = False
+        self.is_revoked = False
+        """True if the handler was canceled because the principal's permissions have changed."""
         self.task: EagerTask | asyncio.Future[None] | None = None
         """The task that handles the request, or the future that the request is waiting for."""
         self.awaited: asyncio.Future[None] | None = None
@@ -127,7 +133,7 @@ class Request:
         self._connection = connection
         self._buffer = b""
         self._received = 0
-        self._is_gone = self._is_chunked = self._is_responding = False
+        self._is_gone = self._is_chunked = False
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
         self._retained: tuple[int, Hashable]
@@ -143,7 +149,7 @@ class Request:
     def can_be_refused(self) -> bool:
         """True if the request has changed nothing and has no response yet."""
         has_begun = self.is_complete or not self.head.has_body
-        return not self._is_responding and (self.method == "GET" or not has_begun)
+        return not self.is_responding and (self.method == "GET" or not has_begun)
 
     @property
     def held_bytes(self) -> int:
@@ -171,12 +177,13 @@ class Request:
 
     def leave(self) -> None:
         """Mark the client as disconnected, and wake the handler."""
-        self._is_gone = True
+        self._is_gone, self._buffer = True, b""
         _wake(self._waiter)
         _wake(self._gone)
 
-    def cancel(self) -> None:
-        """Cancel the handler, and send nothing more. The connection is then aborted."""
+    def cancel(self, *, is_revoked: bool = False) -> None:
+        """Cancel the handler, and send nothing more of its response."""
+        self.is_revoked = is_revoked
         self._is_gone = True  # The handler's own tasks may run before the cancellation arrives.
         if self.task is not None:
             self.task.cancel()
@@ -218,11 +225,9 @@ class Request:
         """Send a complete response."""
         if self._is_gone:
             return
-        body, request = response.body, (self.method, self.head.http_version, self.keeps)
-        head, self.keeps, _ = framed_head(
-            response.status_code, response.headers, len(body), request
-        )
-        self.is_over = self._is_responding = True
+        body = response.body
+        head = self._begin_response(response.status_code, response.headers, len(body))
+        self.is_over = True
         self._connection.write([head] if self.method == "HEAD" else [head, body])
         self._connection.completed(self)
 
@@ -237,11 +242,20 @@ class Request:
 
         ``retained`` is the size and a unique key of a body that stays in memory until it is sent.
         """
-        request = self.method, self.head.http_version, self.keeps
-        head, self.keeps, self._is_chunked = framed_head(status, headers, length, request)
-        self._is_responding, self._retained = True, retained
+        self._retained = retained
         if not self._is_gone:
-            self._connection.write([head])
+            self._connection.write([self._begin_response(status, headers, length)])
+
+    def _begin_response(self, status: int, headers: Iterable[Header], length: int | None) -> bytes:
+        """Decide whether the connection stays open, and return the head that announces it.
+
+        A proxy would otherwise send another client's request on a connection that is closing.
+        """
+        keeps = self.keeps and self.is_complete and not self._connection.is_stopping
+        request = self.method, self.head.http_version, keeps
+        head, self.keeps, self._is_chunked = framed_head(status, headers, length, request)
+        self.is_responding = True
+        return head
 
     async def write(self, chunk: bytes) -> None:
         """Send a part of the body, and wait until the write buffer has drained."""
@@ -252,7 +266,7 @@ class Request:
 
     def end_response(self) -> None:
         """Finish the response that ``start_response`` began, if there is one."""
-        if self._is_gone or not self._is_responding:
+        if self._is_gone or not self.is_responding:
             return
         if self._is_chunked:
             self._connection.write([b"0\r\n\r\n"])

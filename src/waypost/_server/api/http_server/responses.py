@@ -16,7 +16,12 @@ import msgspec
 Header = tuple[bytes, bytes]
 Headers = list[Header]
 TEXT: Final = b"text/plain; charset=utf-8"
-_NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
+ECHOED_BYTES_MAX: Final = 1_024
+"""The maximum size of a header value, which only a value that repeats the request can reach.
+
+nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4 KB.
+"""
+_NOT_IN_VALUES: Final = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)
 _STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
 
 
@@ -50,7 +55,7 @@ def framed_head(
     """Add the framing headers and the date, and encode a response head.
 
     ``length`` is the size of the body, or None if it is unknown. ``request`` has the request's
-    method, its HTTP version, and whether its client wants to keep the connection. Return the head,
+    method, its HTTP version, and whether the connection may stay open. Return the head,
     whether the connection stays open, and whether the body is chunked.
     """
     return _framed(status, tuple(headers), length, request, int(time.time()))
@@ -108,6 +113,8 @@ def head_of(status: int, headers: Iterable[Header]) -> bytes:
 def _encode_head(status: int, headers: Iterable[Header]) -> bytes:
     """Encode the status line and headers, without the Date header and the final blank line."""
     lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
-    # Replace CR, LF and NUL, so that a value echoed from the request cannot inject headers.
-    lines += [_names[name] + value.translate(_NOT_IN_VALUES) for name, value in headers]
+    # A value may repeat the request, and must not have control characters (RFC 9110, section 5.5).
+    lines += [
+        _names[name] + value[:ECHOED_BYTES_MAX].translate(_NOT_IN_VALUES) for name, value in headers
+    ]
     return b"\r\n".join([*lines, b""])

@@ -7,7 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from waypost._server.api.http_server.connection import Dispatcher, HttpConnection, HttpConnections
+from waypost._server.api.http_server.connection import (
+    FULL,
+    Dispatcher,
+    HttpConnection,
+    HttpConnections,
+)
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.runtime.scheduler import Priority, scheduler
@@ -125,6 +130,8 @@ class HttpServer:
         """Create the protocol for a connection that an agent has opened on the native port."""
         if self.connections.is_closing:
             raise Unavailable("This node is shutting down. Try another node.")
+        if not self.connections.make_room():
+            raise Unavailable(FULL)
         return HttpConnection(self.connections, is_tls=is_tls, agent=agent)
 
     def start_tls(

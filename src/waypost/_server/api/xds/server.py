@@ -189,18 +189,19 @@ class XdsServer:
         sent = context.invocation_metadata() or ()
         metadata = {name: value for name, value in sent if isinstance(value, str)}
         with contextlib.ExitStack() as at_end:
+            tls_client, shown = None, b""
             if not is_behind_front:
                 host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
-                is_near = is_loopback(host) or host == self._host
-                client_info, shown = (
-                    self._registry.connection_tracker.enter("xds", host, is_exposed=not is_near),
-                    b"",
-                )
-                at_end.callback(client_info.leave)
+                is_exposed = not (is_loopback(host) or host == self._host)
             elif self._front is not None and context.peer() in self._front.clients:
-                client_info, shown = self._front.clients[context.peer()]
+                tls_client, is_exposed = self._front.clients[context.peer()], False
+                host, shown = tls_client.client_info.address, tls_client.certificate
             else:
                 raise Denied("This port is internal. Connect to the xDS TLS port instead.")
+            # Each stream is a client of its own, because a proxy may share the connection.
+            tracker = self._registry.connection_tracker
+            client_info = tracker.enter("xds", host, is_exposed=is_exposed)
+            at_end.callback(client_info.leave)
             client_info.is_relayed = not sender_of(client_info.address, metadata)
             token_hashes = self._certificates.token_hashes_of(shown) if shown else []
             try:
@@ -208,6 +209,8 @@ class XdsServer:
             except WaypostError as error:
                 client_info.note_refusal(error)
                 raise
+            if tls_client is not None:
+                at_end.enter_context(tls_client.carrying_stream())
             with share_of(
                 None if principal is None else principal.usage, "xDS streams", STREAMS_MAX
             ):

@@ -12,8 +12,8 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Callable
-from typing import Final, NamedTuple, cast
+from collections.abc import Callable, Generator
+from typing import Final, cast
 
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.transport.relay import relay
@@ -22,10 +22,32 @@ from waypost.errors import Overloaded
 INNER_HOST: Final = "127.0.0.1"
 
 
-class TlsClient(NamedTuple):
-    client_info: ClientInfo
-    certificate: bytes
-    """The client's DER certificate, or empty bytes if it presented none."""
+class TlsClient:
+    """One TLS connection, on which a proxy may open the streams of different tenants."""
+
+    def __init__(self, client_info: ClientInfo, certificate: bytes) -> None:
+        self.client_info = client_info
+        self.certificate = certificate
+        """The client's DER certificate, or empty bytes if it presented none."""
+        self._streams = 0
+
+    @contextlib.contextmanager
+    def carrying_stream(self) -> Generator[None]:
+        """Stop counting the connection toward its network while a stream counts in its place."""
+        self._streams += 1
+        self.client_info.forget()
+        try:
+            yield
+        finally:
+            self._streams -= 1
+            try:
+                if not self._streams:
+                    self.client_info.count_as_unauthenticated()
+            except Overloaded:
+                self.abort()
+
+    def abort(self) -> None:
+        cast("asyncio.Transport", self.client_info.transport).abort()
 
 
 class TlsFront:
@@ -81,10 +103,10 @@ class TlsFront:
         This method is called when the cluster secret is rotated. The clients then reconnect, and
         their certificates are verified again.
         """
-        for peer, (client_info, certificate) in list(self.clients.items()):
-            if certificate:
-                self.clients[peer] = TlsClient(client_info, b"")
-                cast("asyncio.Transport", client_info.transport).abort()
+        for client in list(self.clients.values()):
+            if client.certificate:
+                client.certificate = b""
+                client.abort()
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -7,6 +7,8 @@ All APIs use this module, so the following rules are implemented in one place:
 - A connection counts toward its identity's limits, or toward its network's limits until it
   authenticates. Every client begins without a token, so when that tenant is full, the network that
   holds the most loses a connection to a newcomer.
+- A proxy may share an HTTP or xDS connection among tenants, so there only a request or a stream has
+  an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
 
 In mixed mode, the tracker also records which clients would be locked out by enforcement.
@@ -29,7 +31,7 @@ from waypost._server.registry.auth.principals import IdentityExpired, Principal,
 from waypost._server.registry.auth.token_expiry import has_passed, tokens_left_ms
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, UnreadResponses
 from waypost._server.registry.node import Node
-from waypost._server.tenants import account_at, tenant_of
+from waypost._server.tenants import account_at, is_address, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
@@ -57,7 +59,7 @@ _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
 
 class ClientInfo:
-    """The address, protocol and principal of one client connection."""
+    """The address, protocol and principal of a connection, or of its current request."""
 
     __slots__ = (
         "_all",
@@ -66,10 +68,12 @@ class ClientInfo:
         "_usage",
         "address",
         "insecure_reason",
+        "is_counted",
         "is_exposed",
         "is_relayed",
         "principal",
         "protocol",
+        "refuse",
         "transport",
     )
 
@@ -93,7 +97,11 @@ class ClientInfo:
         self.is_relayed = False
         """Whether the client is a proxy that sends requests on behalf of other clients."""
         self.transport: asyncio.BaseTransport | None = None
+        self.refuse: Callable[[], bool] | None = None
+        """A function that refuses the current request and closes, or returns False if it cannot."""
         self.principal: Principal | None = None
+        self.is_counted = False
+        """True if the connection counts toward the limits of a principal."""
         self.insecure_reason = ""
         """The reason why this client would be rejected if authentication were enforced.
 
@@ -112,12 +120,30 @@ class ClientInfo:
             Overloaded: The identity or network has too many connections.
         """
         principal = self._find_principal(token, token_hashes)
+        self.count_toward(principal)
+        return self._adopt(principal)
+
+    def authenticate(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
+        """Authenticate the client like ``identify``, but leave ``count_toward`` to the caller."""
+        return self._adopt(self._find_principal(token, token_hashes))
+
+    def count_toward(self, principal: Principal | None) -> None:
+        """Count the connection and its bytes toward a principal, or raise ``Overloaded``."""
         if principal is not None:
-            principal.protocol, principal.address = self.protocol, principal.address or self.address
-            principal.usage = self._all.usage_of(principal, self.address)
             self._count_for(principal.usage)
+            self.is_counted = True
             if self._held:
                 self._move_held(principal.usage)
+
+    def forget(self) -> None:
+        """Stop counting the connection toward anyone, because its next user may be another."""
+        if self.insecure_reason:
+            self._all.remember(self)
+        if self._usage is not None:
+            self._count_for(None)
+        self.principal, self.is_counted, self.insecure_reason = None, False, ""
+
+    def _adopt(self, principal: Principal | None) -> Principal | None:
         before, self.principal = self.principal, principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
@@ -149,6 +175,9 @@ class ClientInfo:
             # token for the registry that they used before Waypost.
             return None
         self.require_tls(principal)
+        if principal is not None:
+            principal.protocol, principal.address = self.protocol, principal.address or self.address
+            principal.usage = self._all.usage_of(principal, self.address)
         return principal
 
     def _require_unexpired(self, principal: Principal) -> None:
@@ -198,26 +227,28 @@ class ClientInfo:
             return
         limits = self._all.connection_limits(self.protocol)
         if usage is not None:
-            with contextlib.ExitStack() as undo:
-                for what, limit in limits:
+            for taken, (what, limit) in enumerate(limits):
+                try:
                     self._take(usage, what, limit, 1)
-                    undo.callback(self._give_back, usage, what, 1)
-                undo.pop_all()
+                except Overloaded:
+                    for each, _ in limits[:taken]:
+                        self._give_back(usage, each, 1)
+                    raise
         if self._usage is not None:
             for what, _ in limits:
                 self._give_back(self._usage, what, 1)
         self._usage = usage
 
     def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
-        """Reserve connections or bytes, if necessary by closing those of other addresses."""
+        """Reserve connections or bytes, if necessary by closing others without a token."""
         while True:
             try:
                 usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
                 break
             except Overloaded:
-                if not self._all.displace(usage.account, what, count):
+                if not self._all.displace(self, usage.account, what, count):
                     raise
-        if tenant_of(usage.account) == _WITHOUT_TOKEN:
+        if is_address(usage.account):
             self._all.displaceable.setdefault((usage.account, what), {})[self] = None
 
     def _give_back(self, usage: Usage, what: str, count: int) -> None:
@@ -319,6 +350,15 @@ class ClientInfo:
                 callback(error.name)
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
+    def give_way(self) -> bool:
+        """Close the connection and release its resources. Return False if that is not possible."""
+        if self.transport is None or (self.refuse is not None and not self.refuse()):
+            return False
+        if self.refuse is None:
+            cast("asyncio.WriteTransport", self.transport).abort()
+        self.leave()
+        return True
+
     def leave(self) -> None:
         """Stop tracking this connection. Call this method after the connection has closed."""
         self._count_for(None)
@@ -402,24 +442,34 @@ class ConnectionTracker:
             limits.append((f"{protocol} connections", self.capacities[protocol]))
         return limits
 
-    def displace(self, account: str, what: str, count: int) -> bool:
-        """Close a connection of an address that holds far more than ``account``, if there is one.
+    def displace(self, client: ClientInfo, account: str, what: str, count: int) -> bool:
+        """Close an older connection without a token, and return True if there was one.
 
-        Return True if that has released some of the resource for the clients without a token.
+        It belongs to an address that holds far more than ``account``. An HTTP request may also
+        displace the unfinished requests of its own address, which any tenant may share through a
+        proxy or an agent.
         """
-        resource = self._ledger.resources[what]
-        if tenant_of(account) != _WITHOUT_TOKEN or not resource.held_by_tenant(_WITHOUT_TOKEN):
-            return False
-        largest = resource.largest(_WITHOUT_TOKEN)
-        # The factor keeps two busy addresses from closing each other's connections in turn.
-        if resource.held(largest) < 2 * (resource.held(account) + count):
-            return False
-        oldest = next(iter(self.displaceable[largest, what]))
-        if oldest.transport is None:
-            return False
-        oldest.leave()
-        cast("asyncio.WriteTransport", oldest.transport).abort()
-        return True
+        resource, accounts = self._ledger.resources[what], list[str]()
+        if tenant_of(account) == _WITHOUT_TOKEN and resource.held_by_tenant(_WITHOUT_TOKEN):
+            largest = resource.largest(_WITHOUT_TOKEN)
+            # The factor keeps two busy addresses from closing each other's connections in turn.
+            if resource.held(largest) >= 2 * (resource.held(account) + count):
+                accounts.append(largest)
+        if what == UNFINISHED and client.refuse is not None:
+            accounts.append(account)
+        for each in accounts:
+            for older in self.displaceable.get((each, what), ()):
+                if older is client:
+                    break
+                if older.give_way():
+                    return True
+        return False
+
+    @property
+    def is_crowded(self) -> bool:
+        """False if there are so few connections that nobody can have reached a share of them."""
+        limit = min(self.limits.connections, self.files.for_clients, *self.capacities.values())
+        return 8 * len(self.present) >= limit
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """Return the usage counters of a principal, or of the client's network if it has no token.

@@ -125,8 +125,7 @@ async def test_blocking_query_ends_when_its_token_is_revoked(server: LocalServer
     assert len(watches)
     await server.features.identities.handle(AccessRequest("revoke", "orders"))
 
-    with pytest.raises(httpx2.RemoteProtocolError):
-        await waiting
+    assert (await waiting).status_code == 403
 
 
 async def test_anonymous_stream_ends_when_grants_are_enforced(server: LocalServer) -> None:

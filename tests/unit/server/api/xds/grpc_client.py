@@ -49,9 +49,10 @@ class Stream:
         registry: Registry,
         method: str = "StreamAggregatedResources",
         *metadata: tuple[str, str],
+        channel: grpc.Channel | None = None,
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._channel = grpc.insecure_channel(registry.server.addresses["xds"])
+        self._channel = channel or grpc.insecure_channel(registry.server.addresses["xds"])
         self.call = self._channel.stream_stream(f"/{SERVICE}/{method}")(
             iter(self._requests.get, None), timeout=TIMEOUT_S, metadata=metadata
         )

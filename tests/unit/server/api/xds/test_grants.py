@@ -8,6 +8,8 @@ import grpc
 import pytest
 from envoy.config.cluster.v3 import cluster_pb2
 
+from tests.support.nodes import secured_config
+from tests.support.secured import allow as allow_new
 from tests.unit.server.api.tokens import act_as, token_for
 from tests.unit.server.api.xds.grpc_client import Registry, Stream, ports, xds_registry
 from waypost._protocol.identities import Grants, sha256_of
@@ -15,6 +17,7 @@ from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.auth.limits import Limits
 
 SOTW = "StreamAggregatedResources"
 
@@ -125,6 +128,26 @@ def test_new_grants_end_the_stream_and_apply_on_reconnect(registry: Registry) ->
     stream.request(EDS, "orders")
     assert ports(stream.receive()) == {81}
     stream.end()
+
+
+def test_streams_of_one_connection_count_separately(tmp_path: Path) -> None:
+    options = {"node": secured_config(tmp_path), "limits": Limits(connections=1)}
+    with xds_registry(xds_tls_port=0, **options) as registry, ExitStack() as stack:
+        server = registry.server
+        tokens = [registry.thread.submit(allow_new(server, name)).result() for name in "ab"]
+        credentials = grpc.ssl_channel_credentials(server.node.certificate)
+        channel = grpc.secure_channel(server.addresses["xds_tls"], credentials)
+
+        def open_stream(token: str) -> Stream:
+            stream = Stream(registry, SOTW, ("x-consul-token", token), channel=channel)
+            stack.callback(stream.end)
+            stream.request(CDS)
+            return stream
+
+        for token in tokens:
+            open_stream(token).receive()
+
+        assert code_of(open_stream(tokens[0])) == grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def test_other_machines_need_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,69 @@
+"""An agent's tunnels give each request its own response, whatever happened to the previous one."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.agents import running
+from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from waypost._protocol import wire
+from waypost._protocol.frames import encode_frame
+from waypost._server.agent.tunnels import NotSent, _Tunnel
+from waypost._server.listeners import HttpListener
+from waypost.errors import TimedOut
+
+OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
+
+
+async def exchange(tunnel: _Tunnel, response: bytes) -> None:
+    asyncio.get_running_loop().call_soon(tunnel.data_received, response)
+    await tunnel.exchange(b"")
+
+
+async def open_tunnel() -> _Tunnel:
+    tunnel, transport = _Tunnel(), Mock(is_closing=Mock(return_value=False))
+    transport.abort = lambda: asyncio.get_running_loop().call_soon(tunnel.connection_lost, None)
+    tunnel.connection_made(transport)
+    await exchange(tunnel, encode_frame(wire.PIECE, 1, wire.encode(b"")))
+    return tunnel
+
+
+async def test_malformed_response_fails_its_request() -> None:
+    tunnel = await open_tunnel()
+
+    with pytest.raises(TimedOut):
+        await exchange(tunnel, b"not HTTP")
+
+
+async def test_surplus_response_does_not_reach_the_next_request() -> None:
+    tunnel = await open_tunnel()
+
+    await exchange(tunnel, OK + OK[:20])
+
+    await wait_until(lambda: not tunnel.is_open, "the tunnel is closed")
+    with pytest.raises(NotSent):
+        await tunnel.exchange(b"")
+
+
+async def test_write_follows_a_request_whose_body_was_not_read(server: LocalServer) -> None:
+    async with running(server.native_address) as agent:
+        for _ in range(3):
+            await agent.put("unknown", "x" * 200_000, 404)
+            await agent.put("kv/a", 1)
+
+
+@pytest.mark.parametrize("why", ["_check_idle", "evict"])
+async def test_write_that_crosses_the_close_of_its_tunnel_is_repeated(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    async with running(server.native_address) as agent:
+        await agent.put("kv/a", 1)
+        (connection,) = server.listener(HttpListener).server.connections.open
+        connection._idle_since_s -= 3_600
+
+        # The node closes the tunnel just before it would have read the request.
+        monkeypatch.setattr(connection, "_parse", lambda _: getattr(connection, why)())
+
+        await agent.put("kv/a", 2)
