@@ -165,7 +165,7 @@ async def _list(server: str) -> int:
     rules = (await request_access(server, AccessRequest("list"))).rules
     if output.is_for_people():
         rows = [
-            [r.name, r.issuer, r.audience, " ".join(map("=".join, r.claims)), grants_text(r.grants)]
+            [r.name, r.issuer, r.audience, " ".join(map("=".join, r.globs)), grants_text(r.grants)]
             for r in rules
         ]
         output.print_table(("NAME", "ISSUER", "AUDIENCE", "CLAIMS", "PERMISSIONS"), rows, "")

@@ -61,8 +61,8 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     issuer: str
     audience: str
-    claims: tuple[tuple[str, str], ...]
-    """The name and the glob of each required claim. One glob may contain ``{name}``."""
+    claims: str | tuple[tuple[str, str], ...]
+    """The name and the glob of each required claim, or only the glob of the subject."""
     grants: Grants
     """The grants, in which ``{name}`` stands for the matched part of a claim."""
     lifetime_ms: int = LIFETIME_MS
@@ -78,6 +78,11 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
     serial: int = 0
     """A number that the catalog changes with the rule and on a revocation, to get new tokens."""
+
+    @property
+    def globs(self) -> tuple[tuple[str, str], ...]:
+        """The name and the glob of each required claim. One glob may contain ``{name}``."""
+        return (("sub", self.claims),) if isinstance(self.claims, str) else self.claims
 
     @property
     def as_added(self) -> "TrustRule":
@@ -105,7 +110,7 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
     """Compare claims with the globs of a rule. A list matches if one of its items does."""
     name, matched = rule.name, {"sub": claims.get("sub", "")}
     name_pattern, unmet = _name_pattern(rule), list[tuple[str, str]]()
-    for claim, glob in rule.claims:
+    for claim, glob in rule.globs:
         value = claims.get(claim, ())
         texts = (value,) if isinstance(value, str) else sorted(value)
         matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
@@ -122,7 +127,7 @@ def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
 
 def can_have_name(rule: TrustRule, name: str) -> bool:
     """Return True if ``match_claims`` may return a name for a rule."""
-    if any(NAME in glob for _, glob in rule.claims):
+    if any(NAME in glob for _, glob in rule.globs):
         return bool(re.fullmatch(_name_pattern(rule), name))
     return name == rule.name
 
@@ -194,15 +199,15 @@ def validate_trust_rule(rule: TrustRule) -> None:
 
 
 def _validate_claims(rule: TrustRule) -> None:
-    if not 0 < len(rule.claims) <= CLAIMS_MAX:
+    if not 0 < len(rule.globs) <= CLAIMS_MAX:
         raise Invalid(
             f"A rule must require 1 to {CLAIMS_MAX} claims. Pass --subject or --claim. To accept "
             "every user of the issuer, pass --subject '*'.",
             field="claims",
         )
-    for claim, glob in rule.claims:
+    for claim, glob in rule.globs:
         validate_claim(claim, glob)
-    names = sum(glob.count(NAME) for _, glob in rule.claims)
+    names = sum(glob.count(NAME) for _, glob in rule.globs)
     if names > 1:
         raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
     if not names and (rule.lowercases_name or NAME in repr(rule.grants)):
@@ -212,7 +217,7 @@ def _validate_claims(rule: TrustRule) -> None:
         )
     owner_claims = _OWNER_CLAIMS.get(rule.issuer)
     if owner_claims and not any(
-        claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.claims
+        claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.globs
     ):
         raise Invalid(
             f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "

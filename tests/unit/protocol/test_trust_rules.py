@@ -16,9 +16,7 @@ from waypost._protocol.trust_rules import (
 )
 from waypost.errors import Invalid
 
-RULE = TrustRule(
-    "prod", "https://issuer.invalid", "waypost", (("sub", "shop:{name}"),), Grants(("{name}",))
-)
+RULE = TrustRule("prod", "https://issuer.invalid", "waypost", "shop:{name}", Grants(("{name}",)))
 GITHUB = "https://token.actions.githubusercontent.com"
 
 
@@ -29,7 +27,7 @@ def requiring(*claims: str, **changes: Any) -> TrustRule:
 
 def name_for(rule: TrustRule, payload: dict[str, Any]) -> str | None:
     validate_trust_rule(rule)
-    match = match_claims(rule, select_claims(payload, dict(rule.claims)))
+    match = match_claims(rule, select_claims(payload, dict(rule.globs)))
     return match.name if isinstance(match, Match) else None
 
 

@@ -120,7 +120,7 @@ def _revoked(catalog: Catalog, identity: Identity) -> Identity:
 
 def _conditions(rule: TrustRule) -> object:
     """Return the fields, other than the issuer, that decide whether claims match a rule."""
-    return rule.audience, rule.claims, rule.lowercases_name
+    return rule.audience, rule.globs, rule.lowercases_name
 
 
 def _under_new_rule(

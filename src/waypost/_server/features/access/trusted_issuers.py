@@ -79,7 +79,7 @@ class TrustedIssuers:
         for _, rule in rules:
             if claims.get("iss") != rule.issuer or not isinstance(subject, str):
                 continue
-            match = match_claims(rule, select_claims(claims, ["sub", *dict(rule.claims)]))
+            match = match_claims(rule, select_claims(claims, ["sub", *dict(rule.globs)]))
             if isinstance(match, Mismatch):
                 continue
             name = match.name

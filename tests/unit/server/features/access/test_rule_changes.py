@@ -122,7 +122,7 @@ async def test_token_without_the_new_claim_must_log_in_again(
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed(team="a"))) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)
 
-        ended = await change(node, rule, claims=(*rule.claims, ("team", "a")))
+        ended = await change(node, rule, claims=(*rule.globs, ("team", "a")))
 
         assert ended.tokens
         assert not ended.instances
