@@ -1,6 +1,6 @@
 """Tests for the division of a resource among tenants and their subjects."""
 
-from waypost._server.tenants import FairQueue, SharedLimit, account_at
+from waypost._server.tenants import FairQueue, SharedLimit, account_at, in_turns
 
 
 def fill(limit: SharedLimit, account: str) -> int:
@@ -62,3 +62,16 @@ def test_queue_skips_a_tenant_without_room() -> None:
         queue.push(account, account)
 
     assert [queue.pop(limit), queue.pop(limit), queue.pop()] == ["web", None, "guest"]
+
+
+def test_turns_go_to_tenants_first_and_to_their_subjects_second() -> None:
+    queue = ["a@ci", "a@ci", "b@ci", "c@ci", "web", "web"]
+
+    assert in_turns(queue, str) == ["a@ci", "web", "b@ci", "web", "c@ci", "a@ci"]
+
+
+def test_large_items_wait_for_the_small_ones_of_others() -> None:
+    queue = [("big", 10), ("big", 1), ("small", 4), ("small", 4), ("small", 4)]
+
+    ordered = in_turns(queue, lambda each: each[0], lambda each: each[1])
+    assert ordered == [("small", 4), ("small", 4), ("big", 10), ("big", 1), ("small", 4)]

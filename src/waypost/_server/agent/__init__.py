@@ -9,7 +9,9 @@ adds the parts that need a process on the machine:
 - ``clients`` decides which clients may send tokens or use the default token.
 - ``lookups`` decides when the cache responds, and keeps it current.
 - ``tunnels`` carries HTTP requests over the native port.
-- ``journal`` repeats the registrations that the registry has missed or lost.
+- ``link`` carries the native requests that must not delay the session.
+- ``journal`` and ``replay`` repeat the registrations that the registry has missed or lost.
+- ``accounts`` finds the tenant whose share a request uses.
 
 ``app`` combines them. ``features/checks/agent_sessions.py`` is the registry's side.
 """

@@ -75,6 +75,13 @@ class Agent:
             Dialer(allowed, own_names),
         )
         self._lookups = lookups = Lookups(Cache(config.data_dir), self.session)
+        accounts = self.session.accounts
+        for cached in lookups.cache:
+            if cached.owner != DNS_OWNER:
+                accounts.remember(cached.owner, cached.account)
+        for saved in self._journal:
+            if saved.request.token:  # The default token may have been replaced.
+                accounts.remember(accounts.hash_of(saved.request), saved.account)
         files = Files()
         self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
         clients = ClientPolicy(

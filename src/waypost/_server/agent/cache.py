@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import Counter
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -19,6 +19,7 @@ import msgspec
 
 from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
+from waypost._server.tenants import SharedLimit, is_address
 
 log = logging.getLogger("waypost.agent")
 
@@ -37,6 +38,7 @@ A client that logs in regularly leaves such entries behind with each of its toke
 _ENTRY_BYTES: Final = 1_024
 """The approximate memory that an entry uses in addition to its subject and body."""
 _CHECKSUM_BYTES: Final = 4
+_RANKS: Final = range(4)
 
 Key = tuple[bytes, bytes]
 """The owner and the subject of an entry."""
@@ -47,6 +49,8 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
 
     owner: bytes
     """The hash of the request's token, or ``DNS_OWNER``."""
+    account: str = ""
+    """The account that the entry counts toward. For DNS, it is that of the first client."""
     subject: bytes
     body: bytes
     status: int = 0
@@ -58,7 +62,9 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     """The request that refreshes the entry, or b"" if the entry is not refreshed."""
     uses_default_token: bool = False
     is_minor: bool = False
-    """True if the entry is not a lookup. Such entries have their own share of the space."""
+    """True if the entry is not a lookup. An account loses such entries before its lookups."""
+    is_spare: bool = False
+    """True if any made-up name yields such a response. These entries are evicted first."""
     is_saved: bool = True
     counters: tuple[int, ...] = ()
     """The change counters of the services that the response depends on."""
@@ -74,8 +80,9 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
         return self.owner, self.subject
 
     @property
-    def share(self) -> tuple[bytes, bool]:
-        return self.owner, self.is_minor
+    def rank(self) -> int:
+        """The value of the entry. DNS ranks highest, because no token can protect its answers."""
+        return 0 if self.is_spare else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
 
     @property
     def checked_s(self) -> float:
@@ -96,7 +103,9 @@ class Cache:
     """A bounded set of entries.
 
     A full cache first drops the abandoned entries. It then drops the least recently used entry of
-    its largest share, so a client that reads many names displaces only its own entries.
+    the lowest rank in the largest account of the largest tenant, so a client that reads many names
+    displaces only its own entries. Clients without a token can share or invent addresses, so among
+    them the rank counts before the account.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -106,8 +115,11 @@ class Cache:
         self._file = None if data_dir is None else data_dir / FILE
         self._entries: dict[Key, Entry] = {}
         """The entries, least recently used first."""
-        self._sizes = Counter[tuple[bytes, bool]]()
-        self._size = 0
+        self._groups = defaultdict[tuple[str, int], OrderedDict[Key, None]](OrderedDict)
+        """The keys of each account and rank, least recently used first."""
+        self._sizes = SharedLimit(BYTES_MAX)
+        self._anonymous_sizes = [SharedLimit(BYTES_MAX) for _ in _RANKS]
+        self._owners = Counter[bytes]()
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
         self._has_failed = self._has_changed = self._has_revoked = False
@@ -122,7 +134,8 @@ class Cache:
         return len(self._entries)
 
     def owned_by(self, owner: bytes) -> list[Entry]:
-        return [each for each in self._entries.values() if each.owner == owner]
+        entries = self._entries.values() if owner in self._owners else ()
+        return [each for each in entries if each.owner == owner]
 
     def can_refresh(self, entry: Entry) -> bool:
         """Return True if the entry has a request, and the token for that request is known."""
@@ -136,6 +149,7 @@ class Cache:
         """Return an entry, and record that a client has requested it."""
         if (entry := self._entries.pop(key, None)) is not None:
             self._entries[key], entry.used_s = entry, time.monotonic()
+            self._groups[entry.account, entry.rank].move_to_end(key)
         return entry
 
     def put(self, entry: Entry) -> None:
@@ -145,16 +159,19 @@ class Cache:
             return
         before = self._entries.get(entry.key)
         self._entries[entry.key] = entry
-        self._count(entry, entry.size)
+        self._groups[entry.account, entry.rank][entry.key] = None
+        self._count(entry, 1)
         if before is not None:
             entry.used_s = before.used_s
-            self._count(before, -before.size)
+            self._count(before, -1)
+            if (before.account, before.rank) != (entry.account, entry.rank):
+                self._ungroup(before)
         if entry.is_saved:
             is_new = before is None or not before.is_saved or before.cluster != entry.cluster
             # Replies from upstream DNS servers differ every time, so they alone cause no write.
             is_different = before is not None and entry.request and before.body != entry.body
             self._has_changed |= bool(is_new or is_different)
-        while self._size > BYTES_MAX:
+        while self._sizes.total > BYTES_MAX:
             self.drop(self._least_valuable().key)
 
     def _least_valuable(self) -> Entry:
@@ -162,12 +179,16 @@ class Cache:
         for entry in takewhile(lambda each: each.used_s < abandoned_s, entries):
             if not self.can_refresh(entry):
                 return entry
-        ((largest, _),) = self._sizes.most_common(1)
-        return next(each for each in entries if each.share == largest)
+        account = self._sizes.largest()
+        if is_address(account):
+            account = next(each for each in self._anonymous_sizes if each.total).largest()
+        keys = next(filter(None, (self._groups.get((account, rank)) for rank in _RANKS)))
+        return self._entries[next(iter(keys))]
 
     def drop(self, key: Key) -> None:
         if (entry := self._entries.pop(key, None)) is not None:
-            self._count(entry, -entry.size)
+            self._count(entry, -1)
+            self._ungroup(entry)
             self._has_changed |= entry.is_saved
 
     def revoke(self, entries: Iterable[Entry]) -> None:
@@ -176,13 +197,20 @@ class Cache:
             self.drop(entry.key)
             self._has_revoked |= entry.is_saved
 
-    def _count(self, entry: Entry, size: int) -> None:
-        self._size += size
-        self._sizes[entry.share] += size
-        if not self._sizes[entry.share]:
-            del self._sizes[entry.share]
-            if (entry.owner, not entry.is_minor) not in self._sizes:
-                self.tokens.pop(entry.owner, None)
+    def _count(self, entry: Entry, sign: int) -> None:
+        self._sizes.add(entry.account, sign * entry.size)
+        if is_address(entry.account):
+            self._anonymous_sizes[entry.rank].add(entry.account, sign * entry.size)
+        self._owners[entry.owner] += sign
+        if not self._owners[entry.owner]:
+            del self._owners[entry.owner]
+            self.tokens.pop(entry.owner, None)
+
+    def _ungroup(self, entry: Entry) -> None:
+        group = entry.account, entry.rank
+        del self._groups[group][entry.key]
+        if not self._groups[group]:
+            del self._groups[group]
 
     async def save(self, *, is_last: bool = False) -> None:
         """Write the changed cache to its file if the rate allows it. Only log a failure."""

@@ -4,7 +4,7 @@ The registry lists the checks, so they survive a restart of the agent. The timin
 are those of a node (see ``features.checks``). Probes continue during an outage, and the agent
 reports each result until the catalog has the same status.
 
-Each tenant has a share of the probes and of each batch of results, and its own name lookups.
+Each tenant has a share of the probes and of each batch of results.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import SharedLimit, in_turns, tenant_of
-from waypost._server.transport.dialer import COUNTED_S, Dialer
+from waypost._server.tenants import SharedLimit, in_turns
+from waypost._server.transport.dialer import COUNTED_S, DIALS_FOR, Dialer
 
 log = logging.getLogger("waypost.agent")
 
@@ -56,27 +56,23 @@ class LocalChecks:
 
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
         """``on_change`` is called when a check has a new result to report."""
-        self._allowed = dialer.allowed
         self._on_change = on_change
         self._slots = Slots(SharedLimit(PROBES_MAX))
-        self._probes: dict[str, Probes] = {}
+        self._probes = Probes(dialer)
         self._running: dict[CheckKey, _RunningCheck] = {}
 
     def update(self, by_account: Mapping[str, list[CheckState]]) -> None:
         """Run exactly these checks of these accounts, and note the catalog's results for them."""
         before, self._running = self._running, {}
-        earlier, self._probes = self._probes, {}
         for account, state in ((a, each) for a, states in by_account.items() for each in states):
-            key, tenant = (state.service, state.id, state.node, state.check.id), tenant_of(account)
-            if tenant not in self._probes:
-                self._probes[tenant] = earlier.get(tenant) or Probes(Dialer(self._allowed))
+            key = state.service, state.id, state.node, state.check.id
             old = before.get(key)
             if old is not None and (old.account, old.stored.check) == (account, state.check):
                 self._running[key] = before.pop(key)
                 old.stored = state
             else:
                 self._running[key] = _RunningCheck(
-                    account, state, self._probes[tenant], self._slots, self._on_change
+                    account, state, self._probes, self._slots, self._on_change
                 )
         for removed in before.values():
             removed.task.cancel()
@@ -85,20 +81,23 @@ class LocalChecks:
     def has_unsent_failures(self) -> bool:
         """Whether a check has failed, and the catalog has another status."""
         return any(
-            each.result is not None and each.result[0] not in ("passing", each.stored.status)
+            each.result[0] != "passing" and (each.is_unsure or each.result[0] != each.stored.status)
             for each in self._running.values()
+            if each.result is not None
         )
 
     def results(self) -> list[ReportCheck]:
-        """Return one batch of the results that the catalog lacks."""
+        """Return one batch of the results that the catalog may lack, for the caller to send."""
         unsent = [
             (each.account, ReportCheck(*key, *each.result))
             for key, each in self._running.items()
-            if each.result is not None and each.listed != (each.stored.status, each.stored.output)
+            if each.result is not None
+            and (each.is_unsure or each.listed != (each.stored.status, each.stored.output))
         ]
         batch, size = list[ReportCheck](), 0
         for _, result in in_turns(unsent, lambda each: each[0], lambda each: _size_of(each[1])):
             batch.append(result)
+            self._running[_key_of(result)].is_unsure = True
             if (size := size + _size_of(result)) >= BATCH_BYTES:
                 break
         return batch
@@ -106,9 +105,14 @@ class LocalChecks:
     def confirm(self, results: Iterable[ReportCheck]) -> None:
         """Record that the registry has stored some results."""
         for each in results:
-            if running := self._running.get((each.service, each.id, each.node, each.check_id)):
+            if running := self._running.get(_key_of(each)):
+                running.is_unsure = False
                 output = abbreviated(each.output)
                 running.stored = structs.replace(running.stored, status=each.status, output=output)
+
+
+def _key_of(result: ReportCheck) -> CheckKey:
+    return result.service, result.id, result.node, result.check_id
 
 
 def _size_of(result: ReportCheck) -> int:
@@ -132,12 +136,15 @@ class _RunningCheck:
         """The status and output to report, or None before the first result."""
         self.listed: tuple[CheckStatus, str] | None = None
         """The result as a listing would show it."""
+        self.is_unsure = False
+        """True if a result was sent, and it is unknown whether the registry has stored it."""
         self._probes = probes
         self._slots = slots
         self._on_change = on_change
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
+        DIALS_FOR.set(self.account)
         check, clock = self.stored.check, asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)
@@ -149,6 +156,7 @@ class _RunningCheck:
             status = self.stored.status if self.result is None else self.result[0]
             skipped_s = min(skipped_s, began_s) if found.is_busy else math.inf
             if found.is_busy:
+                delay_s = min(delay_s, COUNTED_S + random())
                 if clock() - skipped_s >= SKIPPED_S:
                     self._publish(found)
                     is_first = True

@@ -9,7 +9,8 @@ While no node can serve a request in time, the agent does the following:
 - Any other request fails.
 
 Requests that the cache cannot serve wait for ``HOLD_S`` first, so clients do not notice a failover
-or an election.
+or an election. Each account has a share of the requests in progress, whether they wait here or on
+the node. Blocking queries have their own limit, so they leave room for a client's other requests.
 """
 
 import asyncio
@@ -30,8 +31,8 @@ from waypost._server.agent import cache
 from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
-from waypost._server.agent.session import AgentSession, has_expired_token, is_outage
-from waypost._server.agent.tunnels import NotSent, Request
+from waypost._server.agent.session import AgentSession
+from waypost._server.agent.tunnels import NotSent, Request, has_expired_token, is_outage
 from waypost._server.api.consul.blocking_queries import JITTER
 from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
@@ -40,7 +41,9 @@ from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.requests import check_head, check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.registry.auth.connections import ConnectionTracker
-from waypost.errors import Unavailable, WaypostError
+from waypost._server.tenants import SharedLimit, account_at, describe
+from waypost._server.transport.allowed_addresses import network_of
+from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.agent")
 
@@ -50,6 +53,14 @@ RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
 POLL_S: Final = 1.0
 """The same delay for a blocking query that the cache can serve, which may wait for minutes."""
+BLOCKING_MAX: Final = 8_192
+"""The number of blocking queries in progress. Each holds a connection to the node."""
+REQUESTS_MAX: Final = 2_048
+"""The number of other requests in progress, which is only reached while an outage holds them."""
+ACCOUNT_S: Final = 0.25
+"""How long a request with a new token waits for its account, which leaves time to use the cache."""
+_FILES_SHARE: Final = 4
+"""The divisor of the open-file limit that caps the blocking queries. Each needs two files."""
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
     "accept",
     "cache-control",
@@ -93,6 +104,9 @@ class ConsulProxy:
         self._journal = journal
         self._clients = clients
         self._lookups = lookups
+        files = connection_tracker.files.max // _FILES_SHARE
+        self._blocking = SharedLimit(min(BLOCKING_MAX, files))
+        self._requests = SharedLimit(min(REQUESTS_MAX, files // 2))
         self._reads: set[asyncio.Task[BufferedResponse]] = set()
 
     def at_once(self, request: HttpRequest) -> None:
@@ -137,8 +151,35 @@ class ConsulProxy:
             self._clients.token_of(http),
             await read_body(http),
             encode_headers(forwarded),
+            account_at(network_of(http.client.address)),
         )
-        if method != "GET":
+        limit = self._blocking if method == "GET" and _is_blocking(query) else self._requests
+        account = await self._admit(request, limit)
+        try:
+            return await self._handle(http, request, query)
+        finally:
+            limit.add(account, -1)
+
+    async def _admit(self, request: Request, limit: SharedLimit) -> str:
+        """Count a request toward its account and return that, or raise ``Overloaded``."""
+        accounts = self._session.accounts
+        if self._session.tunnels is not None:
+            await accounts.confirm(request, ACCOUNT_S)
+            if not limit.room(accounts.of(request)):  # Other clients may share its address.
+                await accounts.confirm(request, HOLD_S)
+        if not limit.room(account := accounts.of(request)):
+            raise Overloaded(
+                f"This agent has too many requests of {describe(account)} in progress. Retry "
+                "later, or send fewer at a time."
+            )
+        limit.add(account)
+        return account
+
+    async def _handle(
+        self, http: HttpRequest, request: Request, query: ConsulQuery
+    ) -> BufferedResponse:
+        path = http.path
+        if request.method != "GET":
             response = await self._write(path, request)
             if path == "/v1/acl/logout" and response.status_code == 200:
                 stored = self._lookups.cache
@@ -161,7 +202,7 @@ class ConsulProxy:
     async def _read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
         """Return a node's response, or a cached one if no node responds in time."""
         session, failed_s = self._session, time.monotonic()
-        is_blocking = bool(query.index or query.one("hash"))
+        is_blocking = _is_blocking(query)
         ends_s = failed_s + (query.wait_s if is_blocking else 0)
         is_stale = _allows_stale(query)
         while True:
@@ -206,7 +247,7 @@ class ConsulProxy:
         token = "" if entry.uses_default_token else stored.tokens.get(entry.owner)
         if token is None:
             return
-        request = Request("GET", entry.request, token)
+        request = Request("GET", entry.request, token, sender=entry.account)
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
         response, is_usable = await self._fetch(_path_of(entry), request, is_stale=True)
         if response.status_code == 403:
@@ -246,6 +287,7 @@ class ConsulProxy:
         )
         entry = cache.Entry(
             owner=key[0],
+            account=session.accounts.of(request),
             subject=key[1],
             body=response.body,
             status=status,
@@ -255,6 +297,7 @@ class ConsulProxy:
             request=key[1] if is_saved else b"",
             uses_default_token=not request.token,
             is_minor=not path.startswith(_LOOKUPS),
+            is_spare=status == 404 or response.body.strip() == b"[]",
             is_saved=is_saved,
             counters=counters,
             stamp=stamp_of(changes, counters),
@@ -279,7 +322,7 @@ class ConsulProxy:
         """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
         session = self._session
         # A node lists this machine's services completely only after it has received the journal.
-        needs_journal = path.startswith("/v1/agent/") and not session.is_in_sync
+        needs_journal = path.startswith("/v1/agent/") and not self._is_ready_for(request)
         if needs_journal and (session.refusal or session.outage_s < HOLD_S):
             raise NotSent(session.problem)
         return await session.send(request)
@@ -305,6 +348,10 @@ class ConsulProxy:
         }
         return BufferedResponse(entry.status, list(headers.items()), entry.body)
 
+    def _is_ready_for(self, request: Request) -> bool:
+        """Return True unless a request should wait for the registrations with its token."""
+        return self._session.is_in_sync or self._session.is_current_for(request)
+
     def _may_hold(self, failed_s: float) -> bool:
         """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
         session = self._session
@@ -317,12 +364,16 @@ class ConsulProxy:
         """Send a write to a node, or add it to the journal if no node responds in time."""
         session, began_s = self._session, time.monotonic()
         entry = entry_of(path, request)
-        if entry is not None and not (entry.is_removal and session.is_in_sync):
-            self._journal.require_room(entry)
+        if entry is not None:
+            entry.account = session.accounts.of(request)
+            if not (entry.is_removal and session.is_current_for(request)):
+                self._journal.require_room(entry)
+        # A change to the machine must not overtake an earlier one with the same token.
+        may_send = self._is_ready_for if entry is None else session.is_current_for
         is_idempotent = entry is not None or path.startswith("/v1/session/renew/")
         failure = ""
         while True:
-            if session.is_in_sync:
+            if may_send(request):
                 try:
                     response = await session.send(request)
                 except Unavailable as error:
@@ -332,6 +383,8 @@ class ConsulProxy:
                 else:
                     if entry is not None and response.status_code == 200:
                         await self._record(entry, is_applied=True)
+                    elif entry is not None and self._has_overtaken(entry, response):
+                        break
                     if not (is_idempotent and is_outage(response)):
                         return response
                     failure = response.body.decode(errors="replace")
@@ -339,13 +392,18 @@ class ConsulProxy:
                 break
             await session.wait_for_change(RETRY_S)
         failure = session.problem or failure
-        if entry is None or session.refusal is not None:
+        # A refusal that is no revocation may come from a node that lags or from an old backup.
+        if entry is None or session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
             raise _unreachable(failure)
         validate_checks(entry)
         self._journal.require_room(entry)
-        session.lose_sync(failure)
         await self._record(entry, is_applied=False)
         return BufferedResponse.of()
+
+    def _has_overtaken(self, entry: Entry, response: BufferedResponse) -> bool:
+        """Return True if a removal failed because another token's registration is still pending."""
+        is_unknown = entry.is_removal and response.status_code == 404
+        return is_unknown and self._journal.awaits_subject_of(entry)
 
     async def _record(self, entry: Entry, *, is_applied: bool) -> None:
         self._journal.add(entry)
@@ -360,6 +418,10 @@ class ConsulProxy:
             log.error("%s", message)
             if not is_applied:
                 raise ConsulError(500, message) from None
+
+
+def _is_blocking(query: ConsulQuery) -> bool:
+    return bool(query.index or query.one("hash"))
 
 
 def _allows_stale(query: ConsulQuery) -> bool:

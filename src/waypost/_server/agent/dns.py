@@ -3,6 +3,9 @@
 The node answers as it would on its own DNS port. If it does not answer in time, the agent builds
 a reply from its copy of the latest answer, which RFC 8767 calls serving stale data. For an external
 name, it repeats the latest reply to the same query.
+
+A query for an external name can wait for an upstream server, and anyone can send one. Such queries
+therefore have their own connection and limits, which the registry's names do not depend on.
 """
 
 import asyncio
@@ -17,19 +20,23 @@ from waypost._client.rng import random
 from waypost._protocol import wire
 from waypost._protocol.change_counters import counter_of, stamp_of
 from waypost._server.agent.cache import DNS_OWNER, Entry, Key
+from waypost._server.agent.link import Link
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
 from waypost._server.agent.session import AgentSession
 from waypost._server.api.dns.answer_copy import decode_copy
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
-from waypost._server.api.dns.forwarder import AT_ONCE_MAX, may_forward_for
+from waypost._server.api.dns.forwarder import may_forward_for
 from waypost._server.api.dns.message import (
+    AAAA,
     NOERROR,
     NXDOMAIN,
     QUESTION_AT,
     RD,
     REFUSED,
     SERVFAIL,
+    SRV,
+    A,
     Bad,
     Question,
     read_query,
@@ -38,14 +45,46 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
+from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import SharedLimit, account_at
+from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
 from waypost.errors import WaypostError
 
 TIMEOUT_S: Final = 4.5
 """How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s."""
+AT_ONCE_MAX: Final = 1_024
+"""The number of queries that may wait for the node, for internal and for external names each."""
+SENT_MAX: Final = 240
+"""The number of those that are in flight. A node allows 256 slow requests per connection."""
+_DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
 _DIGEST: Final = b"digest"
 """The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
+
+
+class _Queue:
+    """The queries that share one connection to the node."""
+
+    def __init__(self, link: Link) -> None:
+        self.waiting = SharedLimit(per_tenant=AT_ONCE_MAX)
+        self._slots = Slots(SharedLimit(per_tenant=SENT_MAX))
+        self._link = link
+
+    async def send(self, account: str, request: bytes) -> bytes:
+        """Return the node's response. A canceled query keeps its slot, as it does on the node."""
+
+        def end(_: object) -> None:
+            self._slots.release(account)
+            if not task.cancelled():
+                task.exception()  # No client may be waiting for the error.
+
+        await self._slots.take(account)
+        task = asyncio.create_task(self._link.request(wire.AGENT_DNS, request))
+        task.add_done_callback(end)
+        await asyncio.wait([task])
+        return task.result()
 
 
 class DnsProxy:
@@ -55,7 +94,7 @@ class DnsProxy:
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
         self._session = session
-        self._link = session.new_link()
+        self._internal, self._external = _Queue(session.new_link()), _Queue(session.new_link())
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
         self._lookups = lookups
@@ -115,20 +154,28 @@ class DnsProxy:
             # The node sees only the agent's address, so it would resolve any name for anybody.
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
-        if len(self._tasks) >= AT_ONCE_MAX:
+        account, waiting = account_at(network_of(client[0])), self._queue_of(question).waiting
+        if not waiting.room(account):
             send(self._cached_reply(data, question, over_tcp))
             return
 
         async def answer() -> None:
-            send(await self._reply(data, question, over_tcp))
+            send(await self._reply(data, question, account, over_tcp))
 
+        waiting.add(account)
         task = asyncio.get_running_loop().create_task(answer())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: waiting.add(account, -1))
 
-    async def _reply(self, data: bytes, question: Question, over_tcp: bool) -> bytes:
+    def _queue_of(self, question: Question) -> _Queue:
+        # A copied answer shows that the name is in a domain that the nodes were configured with.
+        is_copied = self._lookups.cache.get(_keys(question, over_tcp=False)[0]) is not None
+        return self._internal if is_copied or question.labels[-1:] in _DOMAINS else self._external
+
+    async def _reply(self, data: bytes, question: Question, account: str, over_tcp: bool) -> bytes:
         cached = self._find(question, over_tcp)
-        fetch = partial(self._fetch, data, question, over_tcp, cached)
+        fetch = partial(self._fetch, data, question, account, over_tcp, cached)
         reply = None
         with contextlib.suppress(TimeoutError, WaypostError):
             if cached is not None:
@@ -144,10 +191,10 @@ class DnsProxy:
         """Replace a cached answer with the current one."""
         question = read_query(entry.request)
         assert isinstance(question, Question)
-        await self._fetch(entry.request, question, over_tcp=False, cached=None)
+        await self._fetch(entry.request, question, entry.account, over_tcp=False, cached=None)
 
     async def _fetch(
-        self, data: bytes, question: Question, over_tcp: bool, cached: Entry | None
+        self, data: bytes, question: Question, account: str, over_tcp: bool, cached: Entry | None
     ) -> bytes | None:
         """Return the node's reply and cache its answer, or return None to use the cache."""
         session, lookups = self._session, self._lookups
@@ -156,7 +203,7 @@ class DnsProxy:
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster, is_current = connection.welcome.cluster, session.has_current_node
         request = wire.encode(wire.AgentQuery(session.name, data, over_tcp, digest))
-        response = wire.decode_agent_reply(await self._link.request(wire.AGENT_DNS, request))
+        response = wire.decode_agent_reply(await self._queue_of(question).send(account, request))
         code = response.reply[3] & 0xF
         if code == SERVFAIL:
             return None
@@ -169,11 +216,13 @@ class DnsProxy:
             lookups.cache.revoke([old])
         entry = Entry(
             owner=DNS_OWNER,
+            account=account if cached is None else cached.account,
             subject=of_reply[1],
             body=response.reply,
             cluster=cluster,
             revision=response.revision,
             is_minor=True,
+            is_spare=_is_spare(question, response.reply),
         )
         if not response.digest:
             lookups.cache.drop(of_copy)
@@ -213,6 +262,16 @@ def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
     """Return the keys of a copied answer and of a reply. Only a reply depends on size and EDNS."""
     subject = question.labels, question.kind, question.rr_class, question.wants_recursion
     return (DNS_OWNER, wire.encode(subject)), (DNS_OWNER, wire.encode((question, over_tcp)))
+
+
+def _is_spare(question: Question, reply: bytes) -> bool:
+    """Return True if a client could get any number of such replies by making up questions."""
+    has_no_records = reply[6:8] == bytes(2)
+    return (
+        reply[3] & 0xF == NXDOMAIN
+        or (has_no_records and question.kind not in (A, AAAA, SRV))
+        or b"addr" in question.labels[1:2]
+    )
 
 
 def _parse(data: bytes) -> bytes | Question | None:

@@ -7,13 +7,14 @@ its subject, so the agent does not undo a removal by an operator or by a failing
 removals are kept, because a restored backup brings back what they removed.
 
 Each request is repeated with the token that it arrived with, so the agent's token needs no grant
-for any service.
+for any service. The accounts share the space, and take turns when requests are repeated. A request
+can therefore overtake an earlier one with another token, and is then repeated once more after it.
 """
 
 import asyncio
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, Literal, get_args
 
@@ -35,11 +36,12 @@ from waypost._server.api.consul.catalog_view import MAINTENANCE
 from waypost._server.api.consul.names import qualified_id
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.pki.private_files import replace_private
+from waypost._server.tenants import SharedLimit, describe, in_turns, is_address, tenant_of
 from waypost.errors import CorruptData, Overloaded
 
 FILE: Final = "registrations"
 BYTES_MAX: Final = 16 << 20
-"""The maximum size of the journal. One token may use half, or about 10,000 registrations."""
+"""The maximum size of the journal. One tenant may use half, or about 10,000 registrations."""
 REMOVALS_BYTES_MAX: Final = 256 << 10
 """The space for confirmed removals, which fits about 400. Containers rarely reuse their ids."""
 _ENTRY_BYTES: Final = 512
@@ -47,6 +49,7 @@ _ENTRY_BYTES: Final = 512
 
 Kind = Literal["service", "check", "maintenance", "status"]
 """The kinds of requests, in the order in which they are repeated. Each needs the ones before it."""
+_ORDER: Final = {kind: at for at, kind in enumerate(get_args(Kind))}
 _KINDS_BY_PATH: Final[dict[str, Kind]] = {
     "service/deregister": "service",
     "service/maintenance": "maintenance",
@@ -69,12 +72,15 @@ class Entry(msgspec.Struct):
     """True if the request deregisters its subject, or ends its maintenance."""
     is_inline: bool = False
     """True if the request removes a check that was registered together with its service."""
+    account: str = ""
     is_pending: bool = True
     attempts: int = 0
     """The number of times that the request has failed with an error that may be temporary."""
     expired_hash: bytes = b""
     """The hash of a default token that had expired when the request was repeated."""
     arrived_s: float = msgspec.field(default_factory=time.monotonic)
+    position: int = 0
+    """The position of the request's arrival in the journal's sequence of events."""
     confirmed: int = 0
     """The position of the registry's confirmation in the journal's sequence of events."""
 
@@ -159,9 +165,14 @@ class Journal:
         self._file = None if data_dir is None else data_dir / FILE
         self._session: str = ""
         self._entries: dict[tuple[Kind, str, str], Entry] = {}
+        self._by_subject: dict[tuple[Kind, str], dict[str, Entry]] = {}
+        """The entries about each subject by token, in order of arrival."""
+        self._pending: dict[str, dict[tuple[Kind, str, str], Entry]] = {}
+        """The pending entries of each token."""
+        self._sizes = SharedLimit(BYTES_MAX)
         self._events = itertools.count(1)
-        self._changed = 0
-        """The position of the latest confirmation that may have added a check."""
+        self._changed: dict[str, int] = {}
+        """The position of each tenant's latest confirmation that may have added a check."""
         self._is_saved = False
         self._saving = asyncio.Lock()
         if self._file is not None and self._file.exists():
@@ -175,7 +186,13 @@ class Journal:
             self._session = saved.session
             for entry in saved.entries:
                 entry.confirmed = 0
-                self._entries[entry.key] = entry
+                self._insert(entry)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(self._entries.values())
+
+    def __len__(self) -> int:
+        return len(self._entries)
 
     @property
     def cluster(self) -> str:
@@ -186,70 +203,128 @@ class Journal:
         """Return a position that is after all confirmations so far."""
         return next(self._events)
 
-    def has_changed_since(self, mark: int) -> bool:
-        """Return True if a listing from position ``mark`` may lack a check."""
-        return self._changed > mark
+    def has_changed_since(self, mark: int, account: str) -> bool:
+        """Return True if a listing from position ``mark`` may lack a check of an account."""
+        return self._changed.get(tenant_of(account), 0) > mark
 
     def require_room(self, entry: Entry) -> None:
-        """Raise ``Overloaded`` if the journal cannot take an entry.
-
-        A token may hold only as much as remains free, so one client cannot lock out the others.
-        """
+        """Raise ``Overloaded`` if an entry exceeds its account's share."""
         before = self._entries.get(entry.key)
-        if before is not None and entry.size <= before.size:
-            return
-        after = [entry, *(each for each in self._entries.values() if each is not before)]
-        own = sum(each.size for each in after if each.request.token == entry.request.token)
-        if own > BYTES_MAX - sum(each.size for each in after):
+        growth = entry.size - (0 if before is None else before.size)
+        if growth > self._sizes.room(entry.account):
             raise Overloaded(
-                "This agent has no room for more registrations with this token. Deregister some "
-                "services."
+                f"This agent has no room for more registrations of {describe(entry.account)}. "
+                "Deregister some services."
             )
 
     def add(self, entry: Entry) -> None:
         """Add a pending entry."""
-        before = self._entries.pop(entry.key, None)
+        if (before := self._entries.get(entry.key)) is not None:
+            self.drop(before)
         if entry.kind == "check" and entry.is_removal:
             entry.is_inline = before is None or before.is_inline
-        self._entries[entry.key] = entry
+        self._insert(entry)
         self._is_saved &= entry.kind == "status"
 
-    def confirm(self, entry: Entry) -> None:
-        """Record that the registry has applied an entry, and drop the entries that it replaces."""
-        entry.is_pending, entry.confirmed = False, self.mark()
-        if entry.kind != "status":
-            self._changed, self._is_saved = entry.confirmed, False
+    def _insert(self, entry: Entry) -> None:
+        entry.position = self.mark()
+        self._entries[entry.key] = entry
+        self._by_subject.setdefault((entry.kind, entry.id), {})[entry.request.token] = entry
+        self._sizes.add(entry.account, entry.size)
+        self._set_pending(entry, entry.is_pending)
+
+    def _set_pending(self, entry: Entry, is_pending: bool) -> None:
+        entry.is_pending, token = is_pending, entry.request.token
         if self._entries.get(entry.key) is not entry:
-            return  # A newer request arrived while this one was being sent.
-        check_ids = {check_id for check_id, _ in _checks_of(entry)}
-        for older in list(itertools.takewhile(lambda e: e is not entry, self._entries.values())):
+            return
+        pending = self._pending.setdefault(token, {})
+        if is_pending:
+            pending[entry.key] = entry
+        else:
+            pending.pop(entry.key, None)
+        if not pending:
+            del self._pending[token]
+
+    def assign(self, entry: Entry, account: str) -> None:
+        """Count an entry toward another account, because a node has confirmed its token."""
+        if self._entries.get(entry.key) is entry:
+            self._sizes.add(entry.account, -entry.size)
+            self._sizes.add(account, entry.size)
+        entry.account = account
+
+    def confirm(self, entry: Entry, *, has_effect: bool = True) -> None:
+        """Record that the registry has applied an entry, and drop the entries that it replaces."""
+        self._set_pending(entry, False)
+        entry.confirmed, tenant = self.mark(), tenant_of(entry.account)
+        if entry.kind != "status":
+            self._changed[tenant], self._is_saved = entry.confirmed, False
+        content = entry.request.target, entry.request.body
+        for other in self._about(entry.kind, entry.id):
+            if other.position > entry.position:
+                # The later request may have overtaken this one, and must have the last word.
+                self._set_pending(other, other.is_pending or has_effect)
+                continue
             # A client whose token is rotated sends the same request with each token.
-            is_repeated = (older.request.target, older.request.body) == (
-                entry.request.target,
-                entry.request.body,
-            )
-            is_undone = older.kind == "check" and older.is_removal and older.id in check_ids
-            if is_undone or (is_repeated and not older.is_pending):
-                self.drop(older)
+            is_repeated = (other.request.target, other.request.body) == content
+            is_earlier = other is not entry and not other.is_pending
+            if is_repeated and is_earlier and tenant_of(other.account) == tenant:
+                self.drop(other)
+        for check_id, _ in _checks_of(entry):
+            for other in self._about("check", check_id):
+                is_undone = other.is_removal and other.position < entry.position
+                if is_undone and tenant_of(other.account) == tenant:
+                    self.drop(other)
+
+    def _about(self, kind: Kind, subject: str) -> list[Entry]:
+        return list(self._by_subject.get((kind, subject), {}).values())
+
+    def awaits_subject_of(self, entry: Entry) -> bool:
+        """Return True if the subject of an entry has a pending registration."""
+        return any(e.is_pending and not e.is_removal for e in self._about(entry.kind, entry.id))
 
     def drop(self, entry: Entry) -> None:
         if self._entries.get(entry.key) is entry:
-            del self._entries[entry.key]
+            self._set_pending(entry, False)
+            subject = entry.kind, entry.id
+            del self._entries[entry.key], self._by_subject[subject][entry.request.token]
+            if not self._by_subject[subject]:
+                del self._by_subject[subject]
+            self._sizes.add(entry.account, -entry.size)
             self._is_saved &= entry.kind == "status"
 
-    def pending(self, default_hash: bytes) -> Iterator[Entry]:
-        """Yield the pending entries in order, including those that are added meanwhile.
+    def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
+        """Return True if ``pending`` has an entry with a token, or by default with any token."""
+        tokens = self._pending if token is None else (token,)
+        return any(any(self._sendable(each, default_hash)) for each in tokens)
 
-        Skip the entries that wait for a successor of the default token with this hash.
+    def _sendable(self, token: str, default_hash: bytes) -> Iterable[Entry]:
+        entries = self._pending.get(token, {}).values()
+        return (each for each in entries if each.expired_hash != default_hash)
+
+    def pending(
+        self, default_hash: bytes, account_of: Callable[[Request], str], held: Container[str]
+    ) -> list[Entry]:
+        """Return the pending entries in the order in which they should be sent.
+
+        Skip the ``held`` tokens, and the entries that wait for a successor of the default token
+        with this hash.
         """
-        while batch := [
-            e for e in self._entries.values() if e.is_pending and e.expired_hash != default_hash
-        ]:
-            batch.sort(key=lambda each: get_args(Kind).index(each.kind))
-            yield from (each for each in batch if self._entries.get(each.key) is each)
+        entries: list[Entry] = []
+        for token in self._pending:
+            if token not in held and (own := list(self._sendable(token, default_hash))):
+                account = account_of(own[0].request)
+                entries += own
+                for entry in own:
+                    if entry.account != account and not is_address(account):
+                        self.assign(entry, account)
+        entries.sort(key=lambda each: (_ORDER[each.kind], each.position))
+        return in_turns(entries, lambda each: each.account)
 
-    def reconcile(self, session: str, listed: AgentEntries, mark: int) -> None:
-        """Compare the journal with the catalog, which was read after position ``mark``."""
+    def reconcile(self, session: str, listed: AgentEntries, mark: int) -> bool:
+        """Compare the journal with the catalog, which was read after position ``mark``.
+
+        Return True if the session is new, so that the registry may have lost registrations.
+        """
         entries, instances = list(self._entries.values()), set(listed.instances)
 
         def is_listed(entry: Entry) -> bool:
@@ -262,15 +337,17 @@ class Journal:
             ids = entry.id, qualified_id(entry.id, self._name)
             return not instances.isdisjoint(map(abbreviated, ids))
 
+        self._changed = {tenant: at for tenant, at in self._changed.items() if at > mark}
         if session != self._session:
             self._session, self._is_saved = session, False
             added = {(e.kind, e.id) for e in entries if not e.is_removal}
             for entry in entries:
                 may_return = entry.is_inline or (entry.kind, entry.id) in added
-                entry.is_pending |= not entry.is_removal or may_return or is_listed(entry)
-            return
+                if not entry.is_removal or may_return or is_listed(entry):
+                    self._set_pending(entry, True)
+            return True
         owners = {e.request.token for e in entries if e.kind == "service" and not e.is_removal}
-        removals_bytes = 0
+        removals: list[Entry] = []
         for entry in reversed(entries):
             if entry.is_pending or entry.confirmed > mark:
                 continue
@@ -281,11 +358,15 @@ class Journal:
             elif entry.is_inline and entry.request.token in owners:
                 # Repeating an earlier registration would bring back a check that came with it.
                 is_needed = not is_listed(entry)
-            else:
-                removals_bytes += entry.size
-                is_needed = not is_listed(entry) and removals_bytes <= REMOVALS_BYTES_MAX
+            elif is_needed := not is_listed(entry):
+                removals.append(entry)
             if not is_needed:
                 self.drop(entry)
+        left = REMOVALS_BYTES_MAX
+        for entry in in_turns(removals, lambda each: each.account, lambda each: each.size):
+            if (left := left - entry.size) < 0:
+                self.drop(entry)
+        return False
 
     async def save(self) -> None:
         """Write the journal to its file if it has changed. Raise ``OSError`` on failure."""

@@ -10,14 +10,13 @@
 import asyncio
 import contextlib
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
-from itertools import chain, zip_longest
 from typing import Any, Final, TypeVar
 
 from waypost._protocol.change_counters import stamp_of
 from waypost._server.agent.cache import Cache, Entry, Key
 from waypost._server.agent.session import AgentSession
+from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
 
 _T = TypeVar("_T")
@@ -166,19 +165,24 @@ class Lookups:
     def _outdated(self, now_s: float) -> list[Entry]:
         """Drop the unused entries, and return the outdated ones in the order of their refresh.
 
-        The shares take turns, so one client cannot delay the others, and a revocation is noticed
-        after one request per token. Of the entries that are merely old, only one is returned.
+        The accounts take turns, so one tenant cannot delay the others, and a revocation is noticed
+        soon. Of the entries that are merely old, only one is returned.
         """
         changes, cache = self._session.changes, self.cache
-        shares = defaultdict[object, list[Entry]](list)
+        changed: list[Entry] = []
         old: list[Entry] = []
-        for entry in sorted(cache, key=lambda each: each.checked_s):
+        for entry in sorted(cache, key=lambda each: (each.is_spare, each.checked_s)):
             if now_s - entry.used_s > UNUSED_S:
                 cache.drop(entry.key)
             elif not cache.can_refresh(entry):
                 continue
             elif entry.stamp != stamp_of(changes, entry.counters):
-                shares[entry.share].append(entry)
+                changed.append(entry)
             elif now_s - entry.checked_s > AGE_S_MAX:
                 old.append(entry)
-        return [*filter(None, chain(*zip_longest(*shares.values()))), *old[:1]]
+        return [*in_turns(changed, _turn_of, lambda each: each.size), *old[:1]]
+
+
+def _turn_of(entry: Entry) -> str:
+    # Lookups of unknown names take their turns together, so that many addresses gain nothing.
+    return account_at("") if entry.is_spare and is_address(entry.account) else entry.account

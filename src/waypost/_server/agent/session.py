@@ -5,7 +5,8 @@ states:
 
 - *Disconnected*: no node responds or the login fails, so reads come from the cache.
 - *Connected*: a node responds and serves reads, but it may have no quorum.
-- *In sync*: the session is open and the registry has all registrations.
+- *In sync*: the session is open, and the registry has all registrations or ``CATCH_UP_S`` has
+  passed. A client's writes wait only for the pending registrations with its own token.
 
 The channel's connection carries only the reports, which have a fixed size. All work for clients has
 other tasks and other connections to the same node, so no client can make the session expire.
@@ -17,6 +18,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec import structs
@@ -30,11 +32,12 @@ from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
+from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.checks import LocalChecks
-from waypost._server.agent.journal import Entry, Journal
+from waypost._server.agent.journal import Journal
 from waypost._server.agent.link import Link
+from waypost._server.agent.replay import Replay
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
-from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
@@ -64,23 +67,11 @@ LOST_CHECKS_S: Final = 30.0
 
 The agent tries another node after a third of this time.
 """
-ATTEMPTS_MAX: Final = 5
-"""The maximum number of attempts for a pending request that fails with status 500.
-
-That status covers temporary and permanent errors, and later requests wait meanwhile.
-"""
-
-
-def is_outage(response: BufferedResponse) -> bool:
-    """Return True if a node rejected a request because it has no quorum."""
-    return response.status_code == 503 or (
-        response.status_code == 500 and response.body.startswith(b"No cluster leader")
-    )
-
-
-def has_expired_token(response: BufferedResponse) -> bool:
-    """Return True if a node rejected a request because its token has expired."""
-    return (ERROR_HEADER.encode(), TokenExpired.code.encode()) in response.headers
+CATCH_UP_S: Final = 2.0
+"""How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
+RECONCILED_PER_S: Final = 50_000
+"""The limit on journal entries that are compared with listings, which takes a tenth of a core."""
+_CATCHING_UP: Final = "The agent is sending its registrations to the registry."
 
 
 def _unless_expired(error: WaypostError | None) -> WaypostError | None:
@@ -137,7 +128,10 @@ class AgentSession:
         """The journal's position when ``_listed`` was last known to be current."""
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
-        self._replaying: asyncio.Task[None] | None = None
+        self._reconciled_s: float | None = None
+        """The time of the first comparison of the journal since the session was last lost."""
+        self.accounts = Accounts(partial(self._account_of, self.new_link()), default_token)
+        self._replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
 
     @property
     def connection(self) -> Connection | None:
@@ -188,7 +182,20 @@ class AgentSession:
         """Send a request to the current node. See ``Tunnels.send`` for the errors."""
         if self.tunnels is None:
             raise NotSent(self._why)
-        return await self.tunnels.send(request, request.token or self.default_token())
+        token = request.token or self.default_token()
+        return await self.tunnels.send(request, token, self.accounts.of(request))
+
+    def is_current_for(self, request: Request) -> bool:
+        """Return True if the session is open and no earlier request with this token is pending."""
+        is_open = self._reconciled_s is not None and self.tunnels is not None
+        return is_open and not self._has_pending(request.token)
+
+    def _has_pending(self, token: str | None = None) -> bool:
+        return self._journal.has_pending(sha256_of(self.default_token()), token)
+
+    async def _account_of(self, link: Link, token_hash: bytes) -> str:
+        request = wire.encode(wire.AgentAccount(self.name, token_hash))
+        return wire.decode_text(await link.request(wire.AGENT_ACCOUNT, request))
 
     def new_link(self) -> Link:
         """Return another connection to the current node, which follows a failover."""
@@ -200,11 +207,11 @@ class AgentSession:
             raise NotSent(self._why)
         return await open_connection(connection.address, CONNECT_TIMEOUT_S, self._channel.identity)
 
-    def lose_sync(self, why: str) -> None:
+    def _lose_sync(self, why: str) -> None:
         """Record that the registry may miss some changes, until the next report succeeds."""
         if self.is_in_sync:
             self._lost_s = time.monotonic()
-        self.is_in_sync, self._why = False, why
+        self.is_in_sync, self._why, self._reconciled_s = False, why, None
 
     # ChannelListener
 
@@ -220,8 +227,9 @@ class AgentSession:
         self.report_soon()
 
     def disconnected(self) -> None:
+        self._is_open = False
         self._close_tunnels()
-        self.lose_sync("The agent has lost its connection to the registry.")
+        self._lose_sync("The agent has lost its connection to the registry.")
 
     def _open_tunnels(self, connection: Connection) -> None:
         with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
@@ -252,17 +260,17 @@ class AgentSession:
         self._channel.hurry(round(REPORT_S * 1000))
         self._channel.open(self)
         loops = self._keep_reporting(), self._keep_sending_results(), self._keep_reconciling()
-        tasks = list(map(asyncio.create_task, loops))
+        tasks = list(map(asyncio.create_task, (*loops, self._replay.run())))
         try:
             await asyncio.gather(*tasks)
         finally:
-            tasks += filter(None, [self._replaying])
             for task in tasks:
                 task.cancel()
             self._checks.update({})
             self._close_tunnels()
             await self._channel.close()
             await asyncio.wait(tasks)
+            await self.accounts.stop()
 
     async def _keep_reporting(self) -> None:
         logged = self._why  # It is normal that the first connection takes a moment.
@@ -272,7 +280,7 @@ class AgentSession:
             if why := await self._try_report():
                 self._is_open = False
                 self._failing_s.clear()
-                self.lose_sync(why)
+                self._lose_sync(why)
                 self._notify()
                 if why != logged:
                     log.warning("%s", why)
@@ -381,53 +389,23 @@ class AgentSession:
                 self._checks.update(self._listed.probed)
                 self._are_results_due.set()  # A restored registry can have outdated results.
             self._listed_mark = mark
-            self._journal.reconcile(state.session, self._listed, mark)
-            if self._replaying is None or self._replaying.done():
-                self._replaying = asyncio.get_running_loop().create_task(self._replay())
-            await asyncio.sleep(len(body or b"") / LISTED_BYTES_PER_S)
+            if self._journal.reconcile(state.session, self._listed, mark) and self._has_pending():
+                self._lose_sync(_CATCHING_UP)
+            if self._is_open and self._reconciled_s is None:
+                self._reconciled_s, self._why = time.monotonic(), _CATCHING_UP
+            self._replay.resume(self._listed, mark)
+            self._update_sync()
+            listing_s = len(body or b"") / LISTED_BYTES_PER_S
+            await asyncio.sleep(listing_s + len(self._journal) / RECONCILED_PER_S)
 
-    # Registrations
+    def _replayed(self) -> None:
+        self.report_soon()
+        self._update_sync()
 
-    async def _replay(self) -> None:
-        """Send the pending requests in order, and enter the state "in sync" if none is left."""
-        for entry in self._journal.pending(sha256_of(self.default_token())):
-            self.lose_sync("The agent is sending its registrations to the registry.")
-            if not await self._repeat(entry):
-                break
-            self.report_soon()
-        else:
-            if not self.is_in_sync and self._is_open and self.tunnels is not None:
-                self.is_in_sync, self.synced_s = True, time.monotonic()
-                self._notify()
-        try:
-            await self._journal.save()
-        except OSError as error:
-            log.debug("Cannot save the registrations: %s", error)
-
-    async def _repeat(self, entry: Entry) -> bool:
-        """Send a pending request. Return False if it must be sent again after the next report."""
-        if entry.kind == "status" and entry.has_expired(self._listed):
-            if self._journal.has_changed_since(self._listed_mark):
-                return False  # The next report lists a check that was just registered.
-            self._journal.drop(entry)
-            return True
-        default_hash = sha256_of(self.default_token())
-        try:
-            response = await self.send(entry.request)
-        except Unavailable:
-            return False
-        if response.status_code == 200 or (response.status_code == 404 and entry.is_removal):
-            self._journal.confirm(entry)
-            return True
-        if is_outage(response) or response.status_code == 429:
-            return False
-        if has_expired_token(response) and not entry.request.token:
-            entry.expired_hash = default_hash
-            return False  # The next report skips this entry until the token is replaced.
-        entry.attempts += 1
-        if response.status_code >= 500 and entry.attempts < ATTEMPTS_MAX:
-            return False
-        why = response.body.decode(errors="replace")
-        log.error("The registry rejected the saved %s %r. %s", entry.kind, entry.id, why)
-        self._journal.drop(entry)
-        return True
+    def _update_sync(self) -> None:
+        if self.is_in_sync or self._reconciled_s is None or self.tunnels is None:
+            return
+        now_s = time.monotonic()
+        if now_s - self._reconciled_s >= CATCH_UP_S or not self._has_pending():
+            self.is_in_sync, self.synced_s = True, now_s
+            self._notify()

@@ -20,13 +20,18 @@ from waypost._client.options import CONNECT_TIMEOUT_S
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
-from waypost.errors import TimedOut, Unavailable, WaypostError
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import SharedLimit
+from waypost.errors import TimedOut, TokenExpired, Unavailable, WaypostError
 
 IDLE_MAX: Final = 8
 """The maximum number of unused connections that stay open. Each costs memory on both sides."""
 IDLE_S: Final = 300.0
 """How long an unused connection may be reused. The node closes it after about twice this time."""
+OPENING_MAX: Final = 16
+"""The maximum number of concurrent handshakes, so that a burst leaves time for other requests."""
 FINISH_S: Final = 2.0
 """How long a write may continue after a switch to another node. A commit takes milliseconds."""
 NO_TOKEN: Final = "anonymous"
@@ -48,6 +53,20 @@ class Request(msgspec.Struct, frozen=True):
     """The client's token, or "" for the agent's default token."""
     body: bytes = b""
     headers: Headers = []
+    sender: str = ""
+    """The account of the client's address, which applies unless a node has confirmed the token."""
+
+
+def is_outage(response: BufferedResponse) -> bool:
+    """Return True if a node rejected a request because it has no quorum."""
+    return response.status_code == 503 or (
+        response.status_code == 500 and response.body.startswith(b"No cluster leader")
+    )
+
+
+def has_expired_token(response: BufferedResponse) -> bool:
+    """Return True if a node rejected a request because its token has expired."""
+    return (ERROR_HEADER.encode(), TokenExpired.code.encode()) in response.headers
 
 
 class Tunnels:
@@ -63,21 +82,22 @@ class Tunnels:
         self._idle: list[_Tunnel] = []
         self._busy: dict[_Tunnel, bool] = {}
         """The connections in use. The value is True if one is waiting for the result of a write."""
+        self._opening = Slots(SharedLimit(OPENING_MAX))
         self._is_closed = False
 
-    async def send(self, request: Request, token: str) -> BufferedResponse:
-        """Send a request with a token, and return the response.
+    async def send(self, request: Request, token: str, account: str) -> BufferedResponse:
+        """Send an account's request with a token, and return the response.
 
         Raises:
             NotSent: No connection could be opened, or the node closed it before the request.
             TimedOut: The connection closed before the response, so the outcome is unknown.
         """
-        tunnel = self._take_idle() or _Tunnel()
-        self._busy[tunnel] = False
+        tunnel = self._take_idle()
+        if tunnel is None:
+            async with self._opening.hold(account):
+                tunnel = self._take_idle() or await self._open()
+        self._busy[tunnel] = request.method != "GET"
         try:
-            if not tunnel.is_open:
-                await self._open(tunnel)
-            self._busy[tunnel] = request.method != "GET"
             response = await tunnel.exchange(_encode(request, token))
         except BaseException:
             tunnel.abort()
@@ -106,7 +126,22 @@ class Tunnels:
             tunnel.abort()
         return None
 
-    async def _open(self, tunnel: "_Tunnel") -> None:
+    async def _open(self) -> "_Tunnel":
+        tunnel = _Tunnel()
+        self._busy[tunnel] = False
+        try:
+            if not self._is_closed:
+                await self._connect(tunnel)
+            if self._is_closed:
+                raise NotSent(f"The agent has left the node at {self._address}.")
+        except BaseException:
+            tunnel.abort()
+            raise
+        finally:
+            del self._busy[tunnel]
+        return tunnel
+
+    async def _connect(self, tunnel: "_Tunnel") -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
@@ -116,8 +151,6 @@ class Tunnels:
         except (OSError, WaypostError) as error:
             why = str(error) or "no response"
             raise NotSent(f"Cannot connect to the node at {self._address} ({why}).") from None
-        if self._is_closed:
-            raise NotSent(f"The agent has left the node at {self._address}.")
 
 
 class _Tunnel(asyncio.Protocol):

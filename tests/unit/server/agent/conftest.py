@@ -7,7 +7,7 @@ from tests.support.node_fixtures import server  # noqa: F401
 from tests.support.nodes import LocalServer
 from tests.support.sites import network  # noqa: F401
 from tests.support.tcp import Relay, relay_to
-from waypost._server.agent import consul, lookups, session
+from waypost._server.agent import consul, lookups, replay, session
 
 
 @pytest.fixture
@@ -25,6 +25,9 @@ async def relay(server: LocalServer) -> AsyncIterator[Relay]:  # noqa: F811
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REPORT_S", 0.1)
     monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
+    monkeypatch.setattr(session, "CATCH_UP_S", 10)
+    monkeypatch.setattr(replay, "RETRY_S", 0.09)
+    monkeypatch.setattr(consul, "ACCOUNT_S", 10)
     monkeypatch.setattr(lookups, "TICK_S", 0.02)
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 10)  # A busy machine must not look like a hang.
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from waypost._server.agent import cache
 from waypost._server.agent.cache import FILE, Cache, Entry
 from waypost._server.pki import private_files
+from waypost._server.tenants import account_at
 
 
 def fill_disk(*_: object) -> None:
@@ -18,6 +19,7 @@ def fill_disk(*_: object) -> None:
 
 
 def entry(owner: bytes, subject: bytes, **fields: Any) -> Entry:
+    fields.setdefault("account", owner.decode())
     return Entry(owner=owner, subject=subject, body=b"[]", cluster="c", revision=1, **fields)
 
 
@@ -31,6 +33,33 @@ def test_flood_displaces_only_its_own_share(monkeypatch: pytest.MonkeyPatch) -> 
 
     assert sum(each.size for each in stored) <= 10_000
     assert [each.owner for each in stored if each.subject == b"web"] == [b"modest", b"greedy"]
+
+
+def test_tokens_and_subjects_of_one_tenant_share_its_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    stored = Cache(None)
+    for name in (b"web", b"db", b"mail"):
+        stored.put(entry(b"modest", name))
+    for number in range(100):
+        stored.put(entry(b"token %d" % number, b"web", account=f"job-{number}@ci"))
+
+    assert len(stored.owned_by(b"modest")) == 3
+
+
+@pytest.mark.parametrize("flood", [{"is_spare": True}, {"is_minor": True}, {"owner": b"http"}])
+@pytest.mark.parametrize("addresses", [1, 100])
+def test_clients_without_a_token_cannot_displace_dns_answers(
+    monkeypatch: pytest.MonkeyPatch, flood: dict[str, Any], addresses: int
+) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    stored, names = Cache(None), [b"service %d" % number for number in range(7)]
+    for name in names:
+        stored.put(entry(cache.DNS_OWNER, name, account=account_at("127.0.0.1")))
+    for number in range(100):
+        account = account_at(f"127.0.0.{1 + number % addresses}")
+        stored.put(replace(entry(cache.DNS_OWNER, b"%d" % number, account=account), **flood))
+
+    assert [each.subject for each in stored][:7] == names
 
 
 def test_earlier_tokens_do_not_displace_current_entries(monkeypatch: pytest.MonkeyPatch) -> None:

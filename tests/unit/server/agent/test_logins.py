@@ -216,6 +216,10 @@ async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
     ):
         await wait_until(lambda: agent.agent.session.refusal, "the agent is refused")
         await look_up(agent, TOKEN)
+        await agent.register("db", token=await allow(after, "db"))
+
+        await administer(after, "allow", "m1", grants, sha256_of(TOKEN), replaces=True)
+        await wait_until(lambda: after.node.catalog.service("db"), "the registration is repeated")
 
 
 async def test_client_keeps_only_its_lookups_if_a_backup_predates_its_token(

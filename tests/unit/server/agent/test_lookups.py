@@ -23,12 +23,12 @@ from waypost._client.failover import search_wait_ms
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import app, consul, lookups
-from waypost._server.agent import dns as agent_dns
 from waypost._server.agent.cache import DNS_OWNER, FILE
 from waypost._server.api.consul.call import Call
 from waypost._server.api.dns.forwarder import Forwarder
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.pki import private_files
+from waypost._server.tenants import SharedLimit
 from waypost.errors import CutOff
 
 pytestmark = pytest.mark.usefixtures("no_hold")
@@ -136,7 +136,7 @@ async def test_error_of_a_node_fails_only_consistent_reads(
 async def test_waiting_queries_do_not_block_cached_ones(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agent_dns, "AT_ONCE_MAX", 0)
+    monkeypatch.setattr(agent.agent._dns._internal, "waiting", SharedLimit(0))
 
     assert await agent.lookup(NAME) == [OLD]
     assert await agent.lookup("db.service.consul") == "SERVFAIL"

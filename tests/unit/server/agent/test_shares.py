@@ -1,0 +1,410 @@
+"""Test that a tenant cannot use up the parts of an agent that the others need."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.agents import RunningAgent, running
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import allow, connection_string_for
+from tests.support.tcp import Relay
+from tests.support.waiting import wait_until
+from waypost._protocol import wire
+from waypost._protocol.health_checks import Check, is_live_agent
+from waypost._server.agent import accounts, cache, checks, consul, dns, journal, link, session
+from waypost._server.agent.replay import LOGGED_MAX
+from waypost._server.agent.tunnels import Request
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.features.checks import agent_sessions
+from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.listeners import AgentListeners
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import SharedLimit
+from waypost.errors import Overloaded
+
+Start = Callable[[], contextlib.AbstractAsyncContextManager[RunningAgent]]
+PROBE = {"TCP": "127.0.0.1:9", "Interval": "1s"}
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    async with running_server(secured_config(tmp_path / "node"), dns_port=0) as server:
+        yield server
+
+
+@pytest.fixture
+def start(server: LocalServer, relay: Relay, tmp_path: Path, async_runner: asyncio.Runner) -> Start:
+    """Return a function that starts the agent, so that a test can change its limits first."""
+    own = connection_string_for(server, async_runner.run(allow(server, "m1", agent=("m1",))))
+    return lambda: running(own.replace(server.native_address, relay.address), data_dir=tmp_path)
+
+
+@pytest.fixture
+def web(server: LocalServer, async_runner: asyncio.Runner) -> str:
+    return async_runner.run(allow(server, "web", keys=("web",)))
+
+
+@pytest.fixture
+def other(server: LocalServer, async_runner: asyncio.Runner) -> str:
+    return async_runner.run(allow(server, "other"))
+
+
+@pytest.fixture
+def probes(monkeypatch: pytest.MonkeyPatch) -> dict[str, ProbeResult]:
+    """Return the result for each check name. A probe hangs while its name has no result."""
+    results = {"web": ProbeResult("passing", "ok")}
+
+    async def probe(_: Probes, check: Check) -> ProbeResult:
+        await wait_until(lambda: check.name in results, "a result is set")
+        return results[check.name]
+
+    monkeypatch.setattr(Probes, "probe", probe)
+    monkeypatch.setattr(checks, "SOON_S", 0)
+    return results
+
+
+def statuses(server: LocalServer, service: str) -> list[str]:
+    return [each.status for each in server.node.catalog.checks.own((service, f"{service}@m1"))]
+
+
+async def add_checks(
+    agent: RunningAgent, name: str, token: str, count: int = 1, **more: Any
+) -> None:
+    await agent.register(name, token=token, Checks=[PROBE | {"Name": name} | more] * count)
+
+
+async def cut(relay: Relay, agent: RunningAgent) -> None:
+    relay.cut()
+    await agent.wait_for_sync(is_in_sync=False)
+
+
+def throttle(agent: RunningAgent, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reject the writes with a token as a node would, until the patch is undone."""
+    tunnels = agent.agent.session.tunnels
+    assert tunnels is not None
+    send = type(tunnels).send
+
+    async def send_or_reject(self: Any, request: Request, *rest: str) -> BufferedResponse:
+        if request.token == token and request.method != "GET":
+            return BufferedResponse.of(b"rate limit exceeded", 429)
+        return await send(self, request, *rest)
+
+    monkeypatch.setattr(type(tunnels), "send", send_or_reject)
+
+
+# The heartbeat and the checks
+
+
+async def test_idle_agent_sends_only_heartbeats_on_one_connection(
+    server: LocalServer, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link, "IDLE_S", 0.5)
+    async with start() as agent:
+        await agent.wait_for_sync()
+
+        present = server.registry.connection_tracker.present
+        await wait_until(lambda: len(present) == 1, "the other connections are closed")
+        assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
+
+
+async def test_outputs_that_exceed_one_frame_arrive_in_batches(
+    server: LocalServer, start: Start, other: str, probes: dict[str, ProbeResult]
+) -> None:
+    async with start() as agent:
+        for number in range(5):
+            await agent.register("other", token=other, ID=f"o{number}", Checks=[PROBE] * 64)
+        probes["Service 'other' check"] = ProbeResult("passing", "x" * 5_000)
+
+        records = server.node.catalog.records
+        await wait_until(
+            lambda: all(each.health == "passing" for each in records("other")), "the checks pass"
+        )
+
+
+async def test_result_does_not_wait_for_the_results_of_another_tenant(
+    relay: Relay, start: Start, web: str, other: str, probes: dict[str, ProbeResult]
+) -> None:
+    del probes["web"]
+    async with start() as agent:
+        await add_checks(agent, "other", other, 64)
+        await add_checks(agent, "web", web)
+        local = agent.agent.session._checks
+        await wait_until(lambda: len(local._running) == 65, "the checks run")
+        await cut(relay, agent)
+        probes.update(other=ProbeResult("passing", "x" * 5_000), web=ProbeResult("passing", "ok"))
+        await wait_until(lambda: all(c.result for c in local._running.values()), "all have results")
+
+        batch = local.results()
+        assert batch[0].service == "web"
+        assert len(wire.encode(batch)) < 2 * checks.BATCH_BYTES
+
+
+async def test_hung_probes_fail_only_the_checks_of_their_tenant(
+    server: LocalServer,
+    start: Start,
+    web: str,
+    other: str,
+    probes: dict[str, ProbeResult],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(checks, "PROBES_MAX", 4)
+    monkeypatch.setattr(checks, "SKIPPED_S", 0.1)
+    monkeypatch.setattr(checks, "COUNTED_S", 0)
+    async with start() as agent:
+        await add_checks(agent, "other", other, 5, Status="passing")
+        await wait_until(lambda: statuses(server, "other").count("critical") == 3, "three fail")
+
+        await add_checks(agent, "web", web)
+        await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
+
+
+@pytest.mark.usefixtures("probes")
+async def test_checks_that_do_not_fit_into_the_listing_fail(
+    server: LocalServer, start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_sessions, "PROBED_BYTES_MAX", 1_000)
+    async with start() as agent:
+        await add_checks(agent, "other", other, 20, Status="passing")
+        await wait_until(lambda: "critical" in statuses(server, "other"), "some checks fail")
+
+        await add_checks(agent, "web", web)
+        await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
+
+
+@pytest.mark.parametrize("operation", ["store", "entries"])
+async def test_checks_fail_without_results_but_the_session_stays(
+    server: LocalServer,
+    start: Start,
+    web: str,
+    probes: dict[str, ProbeResult],
+    monkeypatch: pytest.MonkeyPatch,
+    operation: str,
+) -> None:
+    async def refuse(_: object) -> None:
+        raise Overloaded("The node is busy.")
+
+    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
+    async with start() as agent:
+        await agent.wait_for_sync()
+        with monkeypatch.context() as patch:
+            patch.setattr(server.features.agents, operation, refuse)
+            await add_checks(agent, "web", web, Status="passing")
+            await wait_until(lambda: statuses(server, "web") == ["critical"], "the check fails")
+            assert is_live_agent(server.node.catalog.checks.of_node("m1")[0])
+
+        await wait_until(lambda: statuses(server, "web") == ["passing"], "the check recovers")
+
+
+async def test_returning_machine_does_not_show_its_old_results(
+    server: LocalServer,
+    relay: Relay,
+    start: Start,
+    web: str,
+    probes: dict[str, ProbeResult],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def health() -> str:
+        return next(server.node.catalog.records("web")).health
+
+    monkeypatch.setattr(session, "RETURN_S", 60)
+    async with start() as agent:
+        await add_checks(agent, "web", web, FailuresBeforeCritical=1)
+        await wait_until(lambda: health() == "passing", "the check passes")
+        await cut(relay, agent)
+        await server.features.checks.report("", "", "serfHealth", "critical", node="m1")
+        probes["web"] = ProbeResult("critical", "refused")
+        await wait_until(lambda: agent.agent.session._checks.has_unsent_failures, "a probe fails")
+        seen = set[str]()
+        server.node.observers.on_applied.append(lambda *_: seen.add(health()))
+
+        relay.switch(server.native_address)
+        await agent.wait_for_sync()
+        assert seen == {"critical"}
+
+
+# DNS
+
+
+async def test_slow_external_names_delay_neither_heartbeats_nor_services(
+    server: LocalServer, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer, waiting = AgentListeners.answer_dns, list[bytes]()
+
+    async def hang(self: AgentListeners, request: wire.AgentQuery, sender: str) -> wire.AgentReply:
+        if b"invalid" in request.query:
+            waiting.append(request.query)
+            await asyncio.Event().wait()
+        return await answer(self, request, sender)
+
+    monkeypatch.setattr(AgentListeners, "answer_dns", hang)
+    monkeypatch.setattr("waypost._server.api.native.handler.TASKS_MAX", 2)
+    monkeypatch.setattr(dns, "SENT_MAX", 4)
+    monkeypatch.setattr(dns, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns, "TIMEOUT_S", 60)
+    async with start() as agent:
+        await agent.wait_for_sync()
+        flood = [asyncio.create_task(agent.lookup(f"n{n}.invalid")) for n in range(2)]
+        await wait_until(lambda: len(waiting) == 2, "the queries reach the node")
+
+        assert await agent.lookup("more.invalid") == "SERVFAIL"
+        assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
+        mark = agent.agent._journal.mark()
+        await wait_until(lambda: agent.agent.session._state_mark > mark, "a heartbeat succeeds")
+        for task in flood:
+            task.cancel()
+
+
+@pytest.mark.parametrize("name", ["n{}.service.consul", "7f0000{:02x}.addr.dc1.consul"])
+async def test_made_up_names_do_not_displace_cached_answers(
+    relay: Relay, start: Start, web: str, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    async with start() as agent:
+        await agent.register("web", token=web)
+        await agent.lookup("web.service.consul")
+        for number in range(12):
+            await agent.lookup(name.format(number))
+        await cut(relay, agent)
+
+        assert await agent.lookup("web.service.consul") == ["127.0.0.1"]
+
+
+# Requests and the journal
+
+
+async def test_blocking_queries_of_one_tenant_leave_room(
+    start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consul, "BLOCKING_MAX", 4)
+    async with start() as agent:
+        index = (await agent.get("health/service/web", token=other)).headers["x-consul-index"]
+        path = f"health/service/web?index={index}"
+        held = [asyncio.create_task(agent.get(path, token=other)) for _ in range(2)]
+        await wait_until(lambda: agent.agent._consul._blocking.total == 2, "the queries wait")
+
+        assert "the identity 'other'" in (await agent.get(path, 429, other)).text
+        await agent.get("health/service/web", token=other)
+        await agent.get(f"{path}&wait=1ms", token=web)
+        await agent.register("web", token=web)
+        await asyncio.gather(*held)
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_no_tenant_or_invented_token_fills_the_journal_even_after_a_restart(
+    relay: Relay, start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
+    monkeypatch.setattr("waypost._server.agent.app.HOLD_S", 0)
+    async with start() as agent:
+        await agent.wait_for_sync()
+        await agent.get("health/service/web", token=web)
+        await agent.register("other", token=other)
+    relay.cut()
+
+    async with start() as agent:
+        for tokens in ([other] * 10, [f"invented-{number}" for number in range(10)]):
+            for number, token in enumerate(tokens):
+                body = {"Name": "other", "ID": f"other-{number}"}
+                response = await agent.client.put(
+                    f"agent/service/register?token={token}", json=body
+                )
+            assert response.status_code == 429
+        await agent.register("web", token=web)
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_throttled_registrations_delay_no_other_tenant(
+    server: LocalServer,
+    relay: Relay,
+    start: Start,
+    web: str,
+    other: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with start() as agent:
+        await agent.wait_for_sync()
+        throttle(agent, other, monkeypatch)
+        await cut(relay, agent)
+        await agent.register("other", token=other)
+        await agent.register("web", token=web)
+
+        monkeypatch.setattr(session, "CATCH_UP_S", 3_600)
+        relay.switch(server.native_address)
+        await wait_until(lambda: not agent.agent.session._has_pending(web), "web is registered")
+        await agent.put("kv/web", token=web)
+        await agent.put("agent/service/deregister/web", token=web)
+        assert not server.node.catalog.service("web")
+
+        monkeypatch.setattr(session, "CATCH_UP_S", 0)
+        await agent.wait_for_sync()
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_removal_with_another_token_still_follows_a_delayed_registration(
+    server: LocalServer, relay: Relay, start: Start, web: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remover = await allow(server, "remover", register=("web",))
+    monkeypatch.setattr(session, "CATCH_UP_S", 0)
+    async with start() as agent:
+        await agent.wait_for_sync()
+        has_pending = agent.agent.session._has_pending
+        with monkeypatch.context() as patch:
+            throttle(agent, web, patch)
+            await cut(relay, agent)
+            await agent.register("web", token=web)
+            relay.switch(server.native_address)
+            await agent.wait_for_sync()
+            await agent.put("agent/service/deregister/web", token=remover)
+            await wait_until(lambda: not has_pending(remover), "the removal is sent")
+
+        await wait_until(lambda: not has_pending(), "all requests are sent")
+        assert not server.node.catalog.service("web")
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_rejected_registrations_do_not_flood_the_log(
+    server: LocalServer, relay: Relay, start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with start() as agent:
+        await cut(relay, agent)
+        for number in range(3 * LOGGED_MAX):
+            await agent.register("other", token=f"invented-{number}")
+        relay.switch(server.native_address)
+        await wait_until(lambda: not agent.agent._journal, "all are rejected")
+
+    assert 0 < caplog.text.count("rejected the saved") <= 2 * LOGGED_MAX  # A minute may end.
+    assert "Further rejections for the group of clients without a token" in caplog.text
+
+
+async def test_tokens_of_one_tenant_do_not_displace_the_account_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def look_up(_: bytes) -> str:
+        return names.pop()
+
+    monkeypatch.setattr(accounts, "TOKENS_MAX", 3)
+    names, known = [*(f"job-{n}@ci" for n in range(9)), "web"], accounts.Accounts(look_up, str)
+    requests = [Request("GET", b"/", f"token-{n}", sender="address") for n in range(10)]
+    for request in requests:
+        await known.confirm(request, 10)
+
+    assert [known.of(each) for each in requests[:2]] == ["web", "address"]
+
+
+async def test_canceled_waiter_leaves_no_slot_taken() -> None:
+    slots = Slots(limit := SharedLimit(2))
+    await slots.take("web")
+    waiting, granted, last = (asyncio.create_task(slots.take("web")) for _ in range(3))
+    await asyncio.sleep(0)
+
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    slots.release("web")
+    granted.cancel()
+    await last
+    assert limit.total == 1
