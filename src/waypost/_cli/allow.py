@@ -53,6 +53,7 @@ _GRANT_OPTIONS: Final = {
     "keys": ("KEY", "Allow reading, writing and locking this key, or a prefix such as 'ci/'."),
     "keys_read": ("KEY", "Allow reading this key or prefix."),
     "agent": ("MACHINE", "Allow running 'waypost agent' for the machine with this name."),
+    "nomad": ("MACHINE", "Allow removing the services that Nomad registered on this machine."),
 }
 """The metavar and the help text for each field of ``Grants`` that lists names."""
 
@@ -74,7 +75,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
 
 def _refuse_lists(grants: Grants) -> None:
     """Reject ``--resolve a,b``, which would be one valid name and grant neither service."""
-    for field in "register", "resolve", "operate", "agent":
+    for field in "register", "resolve", "operate", "agent", "nomad":
         for name in getattr(grants, field):
             if "," in name:
                 repeated = " ".join(f"--{field} {each.strip()}" for each in name.split(",") if each)

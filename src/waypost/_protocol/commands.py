@@ -498,6 +498,7 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     until_ms: int
     address: str
     claims: Claims = {}
+    is_shared: bool = True
 
 
 class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):

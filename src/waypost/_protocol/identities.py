@@ -82,6 +82,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The machines for which the identity may run ``waypost agent``."""
     viewer: bool = False
     """Whether the identity may read everything except keys and backups."""
+    nomad: tuple[str, ...] = ()
+    """The machines on which the identity may remove the services of Nomad's jobs."""
 
 
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -108,6 +110,8 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     downtime: Downtime | None = None
     claims: Claims = {}
     """The claims that a trust rule has accepted, by which a changed rule judges the token."""
+    is_shared: bool = False
+    """Whether several logins may have received the token, so that a logout must not end it."""
 
     @property
     def latest_ms(self) -> int:
@@ -166,6 +170,7 @@ def grants_text(grants: Grants) -> str:
         "use the keys": grants.keys,
         "read the keys": grants.keys_read,
         "run the agent of": grants.agent,
+        "remove Nomad's services on": grants.nomad,
     }
     phrases = ["do everything"] if grants.admin else []
     phrases += ["view everything except keys and backups"] if grants.viewer else []
@@ -198,10 +203,15 @@ def validate_grants(grants: Grants) -> Grants:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
     names = (grants.register, grants.resolve, grants.operate, grants.keys, grants.keys_read)
-    if sum(map(len, (*names, grants.agent))) > PATTERNS_MAX:
+    if sum(map(len, (*names, grants.agent, grants.nomad))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
+            field="grants",
+        )
+    if grants.nomad and not grants.resolve:
+        raise Invalid(
+            "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
             field="grants",
         )
     return msgspec.structs.replace(
@@ -212,6 +222,7 @@ def validate_grants(grants: Grants) -> Grants:
         keys=_canonical(grants.keys, _of_key),
         keys_read=_canonical(grants.keys_read, _of_key),
         agent=_canonical(grants.agent, str),
+        nomad=_canonical(grants.nomad, str),
     )
 
 

@@ -25,6 +25,7 @@ from waypost._server.cluster.scheduled_backups import ScheduledBackups
 from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.console_logins import Logins
+from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.securing import wait_until_secured
@@ -151,6 +152,7 @@ def build_features(
         identities=IdentityOperations(registry, peers, issuers),
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
+        former_owners=FormerOwners(node),
         routing=routing,
         rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
         traffic=traffic,

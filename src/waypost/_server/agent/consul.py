@@ -181,7 +181,7 @@ class ConsulProxy:
         path = http.path
         if request.method != "GET":
             response = await self._write(path, request)
-            if path == "/v1/acl/logout" and response.status_code == 200:
+            if path == "/v1/acl/logout" and response.body.strip() == b"true":
                 stored = self._lookups.cache
                 stored.revoke(stored.owned_by(self._key_of(request)[0]))
             return response

@@ -59,7 +59,7 @@ from waypost.errors import Invalid, Rejected, Unavailable
 _RESERVED_IDENTITIES: Final = 1_000
 """The number of identities that logins leave free, so that admins can still create some."""
 WORKLOAD_TOKENS_MAX: Final = 256
-"""The maximum number of tokens per workload identity.
+"""The maximum number of tokens per workload identity, for shared and for unshared tokens each.
 
 Each Nomad task and service has its own token, so the limit covers a job with many allocations.
 """
@@ -218,13 +218,16 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
         return Refused(Unavailable.code, "The login took longer than its token lasts. Try again.")
     if refused := _duplicate_token(catalog, command.sha256):
         return refused
-    if why := login_shortage(table, name):
+    token = Credential(
+        command.sha256, command.until_ms, claims=command.claims, is_shared=command.is_shared
+    )
+    if why := login_shortage(table, name, token):
         return Refused(Rejected.code, why)
     before = table.by_name.get(name)
     older, expired = ((), ()) if before is None else (before.credentials, before.expired)
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.
     generation = before.generation if before and older else catalog.next_serial()
-    credentials = (*older, Credential(command.sha256, command.until_ms, claims=command.claims))
+    credentials = (*older, token)
     table.put(Identity(name, command.grants, generation, credentials, expired))
     table.revision = catalog.revision
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
@@ -233,18 +236,21 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     return 0
 
 
-def login_shortage(table: IdentityTable, name: str) -> str:
-    """Return the reason why a workload's identity cannot have another token, or "" if it can."""
+def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
+    """Return the reason why a workload's identity cannot have a token, or "" if it can."""
     identity, rule = table.by_name.get(name), rule_name_of(name)
     if identity is None:
         return identity_shortage(table, rule)
-    if len(identity.credentials) >= WORKLOAD_TOKENS_MAX:
+    # The kinds are counted apart, so that forgotten tokens leave room for a shared one.
+    held = [each for each in identity.credentials if each.is_shared == token.is_shared]
+    if len(held) >= WORKLOAD_TOKENS_MAX:
         return (
-            f"The identity {name!r} already has {WORKLOAD_TOKENS_MAX} tokens. Log out of some, or "
-            "ask an admin to revoke the identity."
+            f"The identity {name!r} already has {WORKLOAD_TOKENS_MAX} tokens. Ask an admin to "
+            "revoke the identity."
         )
-    # An identity with few tokens can still renew, so other subjects cannot lock it out.
-    return token_shortage(table, rule) if len(identity.credentials) >= CREDENTIALS_MAX else ""
+    # An identity with few shared tokens can still renew, so other subjects cannot lock it out.
+    is_few = sum(bool(each.claims) == bool(token.claims) for each in held) < CREDENTIALS_MAX
+    return "" if token.is_shared and is_few else token_shortage(table, rule)
 
 
 def identity_shortage(table: IdentityTable, rule: str) -> str:

@@ -226,6 +226,10 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
     found = _find(catalog, command)
     if isinstance(found, Refused):
         return found
+    author = catalog.identities.by_name.get(catalog.services.author.name)
+    key = command.service, command.id
+    if author and author.grants.nomad and (share := catalog.owners.owned.get(key)):
+        catalog.applied.removed_by_nomad.append((key, share.owner))
     remove(catalog, *found, WHY_DEREGISTERED)
     return 0
 

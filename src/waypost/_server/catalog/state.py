@@ -74,6 +74,8 @@ class Applied(msgspec.Struct):
     """The identities that have presented an expired token to a node."""
     evicted: list[tuple[Record, str]] = []
     """The instances whose own or whose agent's lease has expired, each with its owner's name."""
+    removed_by_nomad: list[tuple[InstanceKey, str]] = []
+    """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
     withdrawn: list[InstanceKey] = []
     """The instances that a command took out of service, although they were no longer registered.
 

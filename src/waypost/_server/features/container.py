@@ -3,6 +3,7 @@
 import msgspec
 
 from waypost._server.features.access.console_logins import Logins
+from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.checks.agent_sessions import AgentOperations
@@ -33,6 +34,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     identities: IdentityOperations
     logins: Logins
     workload_logins: WorkloadLogins
+    former_owners: FormerOwners
 
     routing: RoutingOperations
     rollouts: RolloutOperations

@@ -118,7 +118,7 @@ class Machine:
 
 
 @contextlib.contextmanager
-def _machines(directory: Path) -> Iterator[list[Machine]]:
+def booted_machines(directory: Path) -> Iterator[list[Machine]]:
     """Boot six machines. If the block fails, print the end of every log."""
     network = Network(["a", "b", "c", "m1", "m2", "m3"])
     hosts = {"localhost": "127.0.0.1", **network.hosts}
@@ -148,7 +148,7 @@ def waypost_agents(directory: Path, grants: str) -> Iterator[list[Machine]]:
 @contextlib.contextmanager
 def waypost_cluster(directory: Path, grants: str) -> Iterator[list[Machine]]:
     """Start Waypost, and yield the three machines with nodes, then the three with agents."""
-    with _machines(directory) as machines:
+    with booted_machines(directory) as machines:
         nodes, clients = machines[:3], machines[3:]
         secret, token = directory / "secret", directory / "token"
         secret.write_text(nodes[0].run(f"{WAYPOST} cluster secret"))
@@ -175,7 +175,7 @@ def waypost_cluster(directory: Path, grants: str) -> Iterator[list[Machine]]:
 @contextlib.contextmanager
 def consul_agents(directory: Path) -> Iterator[list[Machine]]:
     """Start Consul with its default timing, and yield the machines with client agents."""
-    with _machines(directory) as machines:
+    with booted_machines(directory) as machines:
         servers, clients = machines[:3], machines[3:]
         for machine in machines:
             role = "-server -bootstrap-expect 3" if machine in servers else ""

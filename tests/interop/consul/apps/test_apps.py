@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.consul.apps import lost_node, nomad, opentofu, rabbitmq, vault
+from tests.interop.consul.apps import lost_node, nomad, nomad_logins, opentofu, rabbitmq, vault
 from tests.support.downloads import from_conda
 from tests.support.namespaces import run_in_namespace
 from tests.support.paths import ROOT
@@ -39,6 +39,14 @@ def test_nomad_services_follow_checks_deployments_and_machines(
 ) -> None:
     require(monkeypatch, "nomad")
     run(nomad.__name__, tmp_path)
+
+
+@pytest.mark.parametrize(("mode", "rounds"), [("agent", 20), ("direct", 20)])
+def test_catalog_follows_nomad_jobs_that_log_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, rounds: int
+) -> None:
+    require(monkeypatch, "nomad")
+    run(nomad_logins.__name__, tmp_path, mode, str(rounds))
 
 
 def test_vault_fails_over_about_as_fast_as_with_consul(

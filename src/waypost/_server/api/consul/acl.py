@@ -31,7 +31,7 @@ async def log_in(call: Call) -> BufferedResponse:
 
 
 async def login_response(features: Features, request: Request) -> BufferedResponse:
-    """Exchange the JWT in a request for a token that no other login shares."""
+    """Exchange the JWT in a request for a token of its own, or for a shared one at a limit."""
     if features.logins.mode == "open":
         raise why_absent("acl/login")
     text = decode(await read_body(request, _BODY_BYTES_MAX), _Login).bearertoken
@@ -40,11 +40,13 @@ async def login_response(features: Features, request: Request) -> BufferedRespon
 
 
 async def log_out(call: Call) -> BufferedResponse:
-    """End the request's token."""
+    """End the request's token. Respond with ``false`` if it is shared, and therefore stays valid.
+
+    After an error, Nomad would skip the rest of an allocation's cleanup.
+    """
     if call.features.logins.mode == "open":
         raise why_absent("acl/logout")
-    await call.features.workload_logins.log_out()
-    return call.plain(True)
+    return call.plain(await call.features.workload_logins.log_out())
 
 
 async def own_token(call: Call) -> BufferedResponse:

@@ -19,6 +19,7 @@ client may change. A lookup prefers those services, and a registration ignores a
 
 import hashlib
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
@@ -79,6 +80,13 @@ from waypost._server.api.consul.names import (
     qualified_id,
     service_id_of,
     service_of,
+)
+from waypost._server.api.consul.nomad import (
+    cleaning_up,
+    is_nomad_of,
+    is_of_job,
+    job_check,
+    restoring,
 )
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -168,6 +176,12 @@ class Agent:
                 self.node, check_id, lambda name: not name or catalog.shows_checks(name)
             )
         return own_check(catalog, self.node, check_id)
+
+    def changing(self, state: CheckState) -> AbstractContextManager[None]:
+        """Return the context in which to change a check on the node. See ``cleaning_up``."""
+        catalog = self._call.reads.catalog
+        records = catalog.service(state.service) if state.service else None
+        return cleaning_up(catalog, self.node, (records or {}).get(state.id))
 
     def named(self, name: str) -> list[Record]:
         """Return the instances of the named service that run on this node.
@@ -337,6 +351,12 @@ async def checks(call: Call) -> Response:
         [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]],
     )
     found = chain(of_node, own) if call.reads.catalog.shows_checks("") else chain(own, of_node)
+    if is_nomad_of(agent.node):
+        # Nomad restarts a task whose check fails. Give a duplicate id to a passing check, so that
+        # a job cannot cause that by copying the id of another job's check.
+        shown = [each async for group in cooperatively(found) for each in group]
+        ordered = await sorted_cooperatively(shown, lambda each: each["Status"] != "passing")
+        found = chain([each] for each in ordered)
     return await _keyed_by(call, "CheckID", found, test)
 
 
@@ -492,7 +512,10 @@ async def register_service(call: Call) -> BufferedResponse:
             for check_id in sorted(known.keys() - given)
         ]
     commands += displaced(call.reads.catalog, agent.node, want)
-    await call.write(commands, may_be_gone=True)
+    if is_nomad_of(agent.node) and not call.reads.catalog.shows_checks(want.service):
+        await call.make_certain()  # Another node may have accepted the removal.
+    with restoring(call.features, agent.node, instance):
+        await call.write(commands, may_be_gone=True)
     return BufferedResponse.of()
 
 
@@ -500,11 +523,16 @@ async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service and its checks from the node."""
     agent = Agent(call)
     record = await _require_record(call, is_leaving=True)
-    instance = record.instance
-    commands: list[Command] = [Deregister(instance.service, instance.id)]
-    if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
-        commands.append(DropNode(agent.node))
-    await call.write(commands, may_be_gone=True)
+    records = [record]
+    if is_of_job(record) and is_nomad_of(agent.node):
+        # Another job may have copied the id, and must not be removed in place of the original.
+        records = services_on(call.reads.catalog, agent.node, call.rest)
+    for each in records:
+        commands: list[Command] = [Deregister(each.instance.service, each.instance.id)]
+        with cleaning_up(call.reads.catalog, agent.node, each):
+            if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
+                commands.append(DropNode(agent.node))
+            await call.write(commands, may_be_gone=True)
     return BufferedResponse.of()
 
 
@@ -690,7 +718,7 @@ async def register_check(call: Call) -> BufferedResponse:
     if not form.name:
         raise ConsulError(400, "Missing check name")
     agent = Agent(call)
-    service, instance_id, node = "", "", agent.node
+    service, instance_id, node, record = "", "", agent.node, None
     if form.serviceid:
         record = await agent.find_latest(form.serviceid)
         if record is None:
@@ -702,13 +730,16 @@ async def register_check(call: Call) -> BufferedResponse:
     if node and not (agent.is_server or agent.is_registered):
         commands.append(PutNode(NodeEntry(node, agent.address)))
     commands += put_check(agent.find_own_check(check_id), (service, instance_id, node), check, form)
-    await call.write(commands)
+    with restoring(call.features, agent.node, record.instance) if record else nullcontext():
+        await call.write(commands)
     return BufferedResponse.of()
 
 
 async def deregister_check(call: Call) -> BufferedResponse:
-    state = await _require_check(call, Agent(call))
-    await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
+    agent = Agent(call)
+    state = await _require_check(call, agent)
+    with agent.changing(state):
+        await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
     return BufferedResponse.of()
 
 
@@ -737,10 +768,14 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
 
     Clients register again after a 404, so another client's check must not turn it into a 403.
     """
-    state = agent.find_own_check(call.rest)
-    if state is None:
+
+    def find() -> CheckState | None:
+        own = agent.find_own_check(call.rest)
+        return own or job_check(call.reads.catalog, agent.node, call.rest)
+
+    if (state := find()) is None:
         await call.make_certain()
-        state = agent.find_own_check(call.rest)
+        state = find()
     if state is None:
         raise ConsulError(
             404,
@@ -754,10 +789,12 @@ async def _report(call: Call, status: CheckStatus, output: str) -> BufferedRespo
     # Fail early if this server has no quorum. Its catalog may be missing a recently added check,
     # and the client would get a misleading 404.
     await call.registry.node.freshness.require_majority()
-    state = await _require_check(call, Agent(call))
+    agent = Agent(call)
+    state = await _require_check(call, agent)
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
-    await call.features.checks.report(
-        state.service, state.id, state.check.id, status, output, node=state.node
-    )
+    with agent.changing(state):
+        await call.features.checks.report(
+            state.service, state.id, state.check.id, status, output, node=state.node
+        )
     return BufferedResponse.of()

@@ -3,7 +3,9 @@
 Cluster time is divided into periods of a third of the rule's lifetime. All logins of one subject
 in one period receive the same token, which is derived from the cluster secret. Only the first of
 them writes to the log, so the stored state does not grow with the number of replicas or logins.
-A Consul client receives its own token instead, because it logs out when it stops.
+A Consul client receives its own token instead, because it logs out when it stops. Nomad forgets
+some of these tokens, and a forgotten token cannot be told from an idle one. At a limit, no token is
+therefore ended, and the login receives a shared token.
 
 A token records the claims that its rule has accepted, so that a change of the rule can end the
 tokens of one subject and keep those of another subject with the same name.
@@ -14,6 +16,8 @@ returns the subject's latest shared token, so that workloads can still start and
 
 import hmac
 import secrets
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from waypost._protocol.claims import Claims
@@ -88,11 +92,29 @@ class WorkloadLogins:
         anonymous = account_at(network_of(client.address))
         sender = known.identity.name if known and known.has_token else anonymous
         rule, (name, claims) = await self.issuers.verify(text, sender)
-        node, identity = self._node, f"{name}@{rule.name}"
-        subject, stored = str(claims["sub"]), node.catalog.identities.by_name.get(identity)
-        is_crowded = stored is not None and len(stored.credentials) >= SEPARATE_TOKENS_MAX
-        if len(encode(claims)) > RECORDED_BYTES_MAX or (is_shared and is_crowded):
+        issue = partial(self._issue, rule, name, str(claims["sub"]), client)
+        if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
+        if not is_shared:
+            with suppress(Rejected):
+                return await issue(claims, is_shared=False)
+        stored = self._node.catalog.identities.by_name.get(f"{name}@{rule.name}")
+        if not stored or sum(each.is_shared for each in stored.credentials) < SEPARATE_TOKENS_MAX:
+            with suppress(Rejected):
+                return await issue(claims, is_shared=True)
+        return await issue({}, is_shared=True)
+
+    async def _issue(
+        self,
+        rule: TrustRule,
+        name: str,
+        subject: str,
+        client: ClientInfo,
+        claims: Claims,
+        *,
+        is_shared: bool,
+    ) -> LoginToken:
+        node, identity = self._node, f"{name}@{rule.name}"
         now_ms = node.writes.cluster_ms(node.clock())
         if is_shared and node.is_cut_off and (latest := self._latest_token(rule, identity, claims)):
             token, until_ms = latest, now_ms + RENEWAL_GRACE_MS
@@ -100,30 +122,42 @@ class WorkloadLogins:
             token, until_ms = self._shared_token(rule, identity, claims, now_ms)
         else:
             token, until_ms = token_of(secrets.token_bytes(SECRET_BYTES)), now_ms + rule.lifetime_ms
-        if sha256_of(token) not in node.catalog.identities.by_token_hash:
+        new = Credential(sha256_of(token), until_ms, claims=claims, is_shared=is_shared)
+        if new.sha256 not in node.catalog.identities.by_token_hash:
             # No quota covers this write, so keep the refused attempts out of the log.
-            if why := login_shortage(node.catalog.identities, identity):
+            if why := login_shortage(node.catalog.identities, identity, new):
                 raise Rejected(why)
             grants = grants_for(rule, name)
             command = LogIn(
-                identity, subject, rule, grants, sha256_of(token), until_ms, client.address, claims
+                identity,
+                subject,
+                rule,
+                grants,
+                new.sha256,
+                until_ms,
+                client.address,
+                claims,
+                is_shared,
             )
             unwrap((await self._registry.write_as_node([command])).outcomes[0])
         client.note("jwt-log-in", subject, by=identity)
         return LoginToken(token, left_ms(node, until_ms), identity)
 
-    async def log_out(self) -> None:
-        """End the current principal's token, or raise ``Denied`` if it is not from a login."""
+    async def log_out(self) -> bool:
+        """End the current principal's token and return True, unless other logins share the token.
+
+        Raises:
+            Denied: The token does not come from a login.
+        """
         principal = current_workload()
         if principal is None:
             raise Denied("The token does not come from a login. Use 'waypost revoke' to end it.")
-        name = principal.identity.name
-        rule = self._node.catalog.identities.rules.get(rule_name_of(name))
-        for each in principal.identity.credentials:
-            if rule and each.sha256 == principal.sha256 and self._token_if_shared(rule, name, each):
-                raise Denied("Other replicas share this token. Use 'waypost revoke' to end it.")
-        done = await self._registry.write([EndLogin(name, principal.sha256)])
+        identity, token_hash = principal.identity, principal.sha256
+        if any(each.is_shared and each.sha256 == token_hash for each in identity.credentials):
+            return False
+        done = await self._registry.write([EndLogin(identity.name, token_hash)])
         unwrap(done.outcomes[0])
+        return True
 
     def _problems(self) -> list[NodeProblem]:
         table = self._node.catalog.identities

@@ -8,6 +8,7 @@ revoked before the write is applied, the catalog rejects the write. Its permissi
 again here, and it is retried once.
 """
 
+import copy
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Final
@@ -145,6 +146,12 @@ class Principal:
     def may_inspect(self, service: ServiceName) -> bool:
         """Return True if the principal may see who calls a service and who has changed it."""
         return self.identity.grants.viewer or self.may_operate(service)
+
+    def acting_as(self, identity: Identity) -> "Principal":
+        """Return a copy that writes with another name or other grants, until it is refreshed."""
+        other = copy.copy(self)
+        other.identity, other._acts_for, other._allowed = identity, None, set()
+        return other
 
     def refresh(self) -> None:
         """Reload the identity's grants, or raise ``Unauthenticated`` if the token is invalid."""

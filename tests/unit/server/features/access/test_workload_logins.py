@@ -247,12 +247,30 @@ async def test_one_login_cannot_end_the_tokens_of_others(
     shared = bearer((await log_in(node, signed())).token)
     url = f"http://{node.addresses['http']}/v1/"
     async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
-        assert (await http.post("acl/logout", headers=shared)).status_code == 403
+        await http.post("acl/login", json={"BearerToken": signed()})
         with mock.patch.object(node.registry, "write_as_node") as write:
-            refusal = await http.post("acl/login", json={"BearerToken": signed()})
-        assert "already has" in refusal.text
+            at_limit = await http.post("acl/login", json={"BearerToken": signed()})
+        assert bearer(at_limit.json()["SecretID"]) == shared
         write.assert_not_called()  # No quota limits these writes.
-        assert (await http.get("acl/token/self", headers=shared)).status_code == 200
+        assert (await http.post("acl/logout", headers=shared)).json() is False
+    credentials = node.node.catalog.identities.by_name["orders@prod"].credentials
+    assert [each.is_logged_out for each in credentials] == [False, False]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("WORKLOAD_TOKENS_MAX", 5), ("_TOKENS_MAX", 10)])
+async def test_forgotten_tokens_block_no_login_and_stay_valid(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(identities, limit, value)
+    await administer(node, "trust", rule=replace(rule, lifetime_ms=86_400_000))
+    url, body = f"http://{node.addresses['http']}/v1/", {"BearerToken": signed()}
+    async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+        logins = await asyncio.gather(*(http.post("acl/login", json=body) for _ in range(12)))
+
+        tokens = {each.json()["SecretID"] for each in logins}
+        assert 1 < len(tokens) <= 6
+        for token in tokens:
+            assert (await http.get("acl/token/self", headers=bearer(token))).status_code == 200
 
 
 def login_problems(node: Server) -> list[str]:

@@ -1,0 +1,90 @@
+"""The ``nomad`` grant, with which a Nomad client looks after the jobs on its machine.
+
+The grant covers the services on one machine whose ids have Nomad's prefix, and applies only to
+``/v1/agent``. It follows ``sync`` in Nomad's ``command/agent/consul/service_client.go``:
+
+- Nomad registers a job's service with the job's token, but removes the service and its checks with
+  its own token.
+- When a task restarts, Nomad removes the group's services and loses their tokens. It then registers
+  them again, and updates their TTL checks, with its own token. Waypost accepts such a registration
+  only for a name and an id that a job has registered on that machine, and attributes it to the job.
+  The id contains the allocation's id, so one job cannot obtain another's name in this way.
+"""
+
+from collections.abc import Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.health_checks import CheckState, NodeName
+from waypost._protocol.identities import Grants, covers
+from waypost._server.api.consul.catalog_view import may_change
+from waypost._server.api.consul.names import qualified_id, service_id_of
+from waypost._server.catalog.permissions import denied
+from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost.model import Instance, Record
+
+_SERVICE_PREFIX: Final = "_nomad-task-"
+
+
+def is_nomad_of(node: NodeName) -> bool:
+    """Return True if the current principal has the ``nomad`` grant for a machine."""
+    principal = PRINCIPAL.get()
+    return principal is not None and covers(principal.identity.grants.nomad, node)
+
+
+def is_of_job(record: Record) -> bool:
+    """Return True if an instance has the id of a service in a Nomad job."""
+    return service_id_of(record.instance).startswith(_SERVICE_PREFIX)
+
+
+def job_check(catalog: CatalogReader, node: NodeName, check_id: str) -> CheckState | None:
+    """Return the check with this id on a node if the ``nomad`` grant covers it, or None."""
+    state = catalog.check_on(node, check_id, bool) if is_nomad_of(node) else None
+    record = state and (catalog.service(state.service) or {}).get(state.id)
+    return state if record and is_of_job(record) else None
+
+
+def cleaning_up(
+    catalog: CatalogReader, node: NodeName, record: Record | None
+) -> AbstractContextManager[None]:
+    """Return a context in which a ``nomad`` grant permits changing an instance on a node.
+
+    The block must change only this instance, because the permission applies to its whole service.
+
+    Raises:
+        Denied: The instance belongs to a job, and the principal has no grant that covers it.
+    """
+    principal = PRINCIPAL.get()
+    if principal is None or record is None or may_change(catalog, record) or not is_of_job(record):
+        return nullcontext()
+    if not is_nomad_of(node):
+        raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
+    grants = Grants(operate=(record.instance.service,))
+    return _using(principal.acting_as(replace(principal.identity, grants=grants)))
+
+
+def restoring(
+    features: Features, node: NodeName, instance: Instance
+) -> AbstractContextManager[None]:
+    """Return a context in which a ``nomad`` grant permits writing as the job of an instance."""
+    principal, service_id = PRINCIPAL.get(), service_id_of(instance)
+    if principal is None or not (is_nomad_of(node) and service_id.startswith(_SERVICE_PREFIX)):
+        return nullcontext()
+    name = features.former_owners.owner_of((instance.service, qualified_id(service_id, node)))
+    job = features.registry.node.catalog.identities.by_name.get(name)
+    if job is None or not job.credentials or job.grants.admin:
+        return nullcontext()
+    return _using(principal.acting_as(job))
+
+
+@contextmanager
+def _using(principal: Principal) -> Generator[None]:
+    before = PRINCIPAL.set(principal)
+    try:
+        yield
+    finally:
+        PRINCIPAL.reset(before)

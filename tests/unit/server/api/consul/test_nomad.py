@@ -1,0 +1,153 @@
+"""Tests for the grant with which Nomad removes the services of its jobs."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx2
+import pytest
+
+from tests.support.nodes import running_server, secured_config
+from tests.support.secured import administer, allow, bearer
+from tests.support.waiting import wait_until
+from waypost._server.app import Server
+from waypost._server.features.access import former_owners
+from waypost.errors import Invalid
+
+WEB = "_nomad-task-1-group-web-web-http"
+CHECK = "_nomad-check-1"
+RESTORED: dict[str, Any] = {"Name": "web", "ID": WEB, "Address": "127.0.0.1"}
+
+
+class Client:
+    """Sends requests to ``/v1/agent`` as one of the identities."""
+
+    def __init__(self, node: Server, http: httpx2.AsyncClient, tokens: dict[str, str]) -> None:
+        self.node, self._http, self._tokens = node, http, tokens
+
+    async def put(self, who: str, path: str, body: Any = None, machine: str = "m1") -> int:
+        headers = bearer(self._tokens[who]) | {"X-Waypost-Node": machine}
+        return (await self._http.put(path, json=body, headers=headers)).status_code
+
+    async def get(self, who: str, path: str) -> Any:
+        headers = bearer(self._tokens[who]) | {"X-Waypost-Node": "m1"}
+        return (await self._http.get(path, headers=headers)).json()
+
+    async def register(self, name: str, service_id: str = WEB, machine: str = "m1") -> None:
+        body = {"Name": name, "ID": service_id, "Check": {"CheckID": CHECK, "TTL": "1h"}}
+        assert (
+            await self.put(name, "service/register", body | {"Address": "127.0.0.1"}, machine)
+            == 200
+        )
+
+    def count(self, service: str) -> int:
+        return len(self.node.node.catalog.service(service) or {})
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[Client]:
+    async with running_server(secured_config(tmp_path)) as node:
+        tokens = {name: await allow(node, name) for name in ("web", "api")}
+        tokens["nomad"] = await allow(node, "nomad", nomad=("m1",))
+        url = f"http://{node.http_address}/v1/agent/"
+        async with httpx2.AsyncClient(base_url=url, timeout=30, verify=False) as http:
+            yield Client(node, http, tokens)
+
+
+async def test_nomad_updates_and_removes_the_service_of_a_job(client: Client) -> None:
+    await client.register("web")
+    assert list(await client.get("nomad", "services")) == [WEB]
+
+    assert await client.put("nomad", f"check/update/{CHECK}", {"Status": "passing"}) == 200
+    assert (await client.get("nomad", "checks"))[CHECK]["Status"] == "passing"
+    assert await client.put("nomad", f"check/deregister/{CHECK}") == 200
+    assert await client.get("nomad", "checks") == {}
+    assert client.node.node.catalog.owners.total_of("web").instances == 1
+    assert await client.put("nomad", f"service/deregister/{WEB}") == 200
+
+    assert client.count("web") == 0
+
+
+async def test_nomad_restores_a_service_in_the_name_of_its_job(client: Client) -> None:
+    await client.register("web")
+    await client.put("nomad", f"service/deregister/{WEB}")
+
+    for _ in range(2):
+        assert await client.put("nomad", "service/register", RESTORED) == 200
+    check = {"Name": "more", "ServiceID": WEB, "TTL": "1h"}
+    assert await client.put("nomad", "check/register", check) == 200
+
+    assert (await administer(client.node, "revoke", "web")).outcome == 1
+
+
+async def test_nomad_restores_nothing_that_the_job_did_not_register(client: Client) -> None:
+    await client.register("web")
+    await client.register("web", machine="m2")
+    await client.put("nomad", f"service/deregister/{WEB}")
+
+    for change in {"Name": "api"}, {"ID": "_nomad-task-2"}:
+        assert await client.put("nomad", "service/register", RESTORED | change) == 403
+    assert await client.put("nomad", "service/register", RESTORED, "m2") == 403
+    assert await client.put("api", "service/register", RESTORED) == 403
+    await administer(client.node, "revoke", "web")
+    assert await client.put("nomad", "service/register", RESTORED) == 403
+
+
+async def test_former_owners_are_evicted_fairly_and_expire(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(former_owners, "OWNERS_MAX", 3)
+    for name, service_id in ("web", WEB), *(("api", f"_nomad-task-{n}") for n in range(4)):
+        await client.register(name, service_id)
+        await client.put("nomad", f"service/deregister/{service_id}")
+
+    assert await client.put("nomad", "service/register", RESTORED) == 200
+    evicted = RESTORED | {"Name": "api", "ID": "_nomad-task-0"}
+    assert await client.put("nomad", "service/register", evicted) == 403
+
+    owners, later_ns = client.node.features.former_owners, client.node.node.clock() + 10**12
+    monkeypatch.setattr(owners, "_node", SimpleNamespace(clock=lambda: later_ns))
+    await wait_until(lambda: not owners._owners)
+
+
+@pytest.mark.parametrize(("service_id", "machine"), [(WEB, "m2"), ("web", "m1")])
+async def test_nomad_grant_covers_only_jobs_on_its_machine(
+    client: Client, service_id: str, machine: str
+) -> None:
+    await client.register("web", service_id, machine)
+
+    assert await client.put("nomad", f"service/deregister/{service_id}", None, machine) == 403
+    for verb in "pass", "deregister":
+        assert await client.put("nomad", f"check/{verb}/{CHECK}", None, machine) == 404
+    assert client.count("web") == 1
+
+
+async def test_nomad_grant_allows_no_other_change(client: Client) -> None:
+    await client.register("web")
+
+    assert await client.put("nomad", f"service/maintenance/{WEB}?enable=true") == 403
+    assert await client.put("nomad", "maintenance?enable=true") == 403
+
+
+async def test_job_cannot_touch_another_job(client: Client) -> None:
+    await client.register("web")
+
+    assert await client.put("api", f"service/deregister/{WEB}") == 403
+    for verb in "fail", "deregister":
+        assert await client.put("api", f"check/{verb}/{CHECK}") == 404
+
+
+async def test_copied_ids_neither_hide_nor_fail_a_job(client: Client) -> None:
+    for name in "api", "web":
+        await client.register(name)
+    await client.put("web", f"check/pass/{CHECK}")
+
+    assert (await client.get("nomad", "checks"))[CHECK]["Status"] == "passing"
+    assert await client.put("nomad", f"service/deregister/{WEB}") == 200
+    assert client.count("web") == 0
+
+
+async def test_nomad_grant_needs_a_resolve_grant(client: Client) -> None:
+    with pytest.raises(Invalid, match="--resolve"):
+        await allow(client.node, "blind", nomad=("m1",), resolve=())
