@@ -10,7 +10,7 @@ from waypost._cli.options import duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, grants_text
-from waypost._protocol.trust_rules import LIFETIME_MS, TrustRule
+from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
 from waypost._protocol.wire import AccessRequest, Ended
 
 
@@ -49,6 +49,14 @@ def trust() -> None:
     show_default=True,
     metavar="TIME",
     help="The longest time that a token stays valid after its login.",
+)
+@click.option(
+    "--leeway",
+    type=duration,
+    default=f"{LEEWAY_MS // 1000}s",
+    show_default=True,
+    metavar="TIME",
+    help="The tolerated difference between the clocks of the issuer and the nodes.",
 )
 @click.option(
     "--jwks-url",
@@ -90,6 +98,7 @@ def add(
     lowercase_name: bool,
     grants: Grants,
     lifetime: float,
+    leeway: float,
     jwks_url: str,
     jwks_file: str,
     issuer_ca_file: str,
@@ -111,6 +120,7 @@ def add(
         tuple(sorted(required)),
         grants,
         lifetime_ms=round(lifetime * 1000),
+        leeway_ms=round(leeway * 1000),
         jwks_url=jwks_url,
         jwks_file=jwks_file,
         ca_file=issuer_ca_file,

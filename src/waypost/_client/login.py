@@ -9,7 +9,7 @@ import msgspec
 
 from waypost._client.rng import random
 from waypost._protocol import wire
-from waypost._protocol.trust_rules import RENEWAL_GRACE_MS
+from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, validate_jwt_size
 from waypost.errors import Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.client")
@@ -80,6 +80,7 @@ def _read_jwt(file: Path) -> str:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
     else:
         if text.count(".") == 2:
+            validate_jwt_size(text)  # The node would refuse the frame without naming the JWT.
             return text
         why = "not a JWT"
     raise UnreadableJwt(f"The JWT in {file} cannot be read ({why}). Check the path after 'jwt:'.")

@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.claims import NAME, Claims, compile_glob, fixes_first_part, validate_claim
 from waypost._protocol.identities import Grants, validate_grants
 from waypost._protocol.ip import is_loopback
-from waypost.errors import Invalid
+from waypost.errors import Invalid, Unauthenticated
 from waypost.model._limits import NODE_CHARS_MAX
 
 RULES_MAX: Final = 64
@@ -28,6 +28,10 @@ LIFETIME_MS: Final = 900_000
 
 A client renews when five minutes or more are left, which outlasts a failover.
 """
+LEEWAY_MS: Final = 60_000
+"""The default for the tolerated difference between clocks. It covers a machine without NTP."""
+_LEEWAYS_MS: Final = range(3_600_000 + 1)
+"""The allowed leeways. A longer one would outlast most JWTs."""
 RENEWAL_GRACE_MS: Final = 20_000
 """How long the connections of workloads outlive their tokens after a quorum has returned.
 
@@ -76,6 +80,8 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
     jwks_url: str = ""
     """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
+    leeway_ms: int = LEEWAY_MS
+    """How long a JWT is accepted before and after its period of validity."""
     serial: int = 0
     """A number that the catalog changes with the rule and on a revocation, to get new tokens."""
 
@@ -166,6 +172,15 @@ def is_safe_url(url: str) -> bool:
     )
 
 
+def validate_jwt_size(text: str) -> None:
+    """Raise ``Unauthenticated`` if a JWT is too long."""
+    if len(text) > JWT_CHARS_MAX:
+        raise Unauthenticated(
+            f"The JWT has {len(text)} characters, but the limit is {JWT_CHARS_MAX}. Configure the "
+            "issuer to omit large claims, such as groups."
+        )
+
+
 def validate_trust_rule(rule: TrustRule) -> None:
     """Raise ``Invalid`` if a rule is malformed or unsafe."""
     if not _RULE_NAME.fullmatch(rule.name):
@@ -193,6 +208,8 @@ def validate_trust_rule(rule: TrustRule) -> None:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
     if rule.lifetime_ms not in _LIFETIMES_MS:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
+    if rule.leeway_ms not in _LEEWAYS_MS:
+        raise Invalid("The leeway is out of range. Use 0 s to 1 hour.", field="leeway_ms")
     if any(path[:1] not in ("", "/") for path in (rule.jwks_file, rule.ca_file, rule.token_file)):
         raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
     grants_for(rule, "name")

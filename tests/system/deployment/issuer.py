@@ -17,7 +17,7 @@ from tests.support.namespaces import GATEWAY
 
 AUDIENCE: Final = "waypost"
 _JWT_LIFETIME_S: Final = 3
-"""Nodes accept a JWT for 10 s longer, which leaves enough time for a late renewal."""
+"""The rules accept a JWT for 10 s longer, which leaves enough time for a late renewal."""
 _RENEWAL_S: Final = 1.0
 
 

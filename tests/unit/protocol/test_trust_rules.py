@@ -112,6 +112,7 @@ def test_name_has_dots_only_if_it_names_no_service(grant: str) -> None:
         replace(RULE, jwks_file="keys"),
         replace(RULE, jwks_url="http://issuer"),
         replace(RULE, jwks_file="/keys", jwks_url=RULE.issuer),
+        replace(RULE, leeway_ms=-1),
         requiring(),
         requiring(*(f"c{number}=a" for number in range(9))),
         requiring("sub"),

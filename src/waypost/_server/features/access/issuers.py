@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.features.access.key_documents import FETCH_S, read_key_set
+from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
@@ -32,8 +33,6 @@ RETRY_NS: Final = 5 * 10**9
 """The minimum time between fetches that JWTs cause, so that forgers cannot flood the issuer."""
 STALE_NS: Final = 6 * 3600 * 10**9
 """How long keys are used while the issuer is down, which leaves time to repair it."""
-_SKEW_S: Final = 10
-"""The tolerated difference between the clocks of the issuer and this node."""
 _WAIT_S: Final = 1.0
 """How long a JWT with an unknown key waits for newer keys. Such a JWT may also be forged."""
 STUCK_S: Final = 20
@@ -57,9 +56,12 @@ class _Key(NamedTuple):
 def unverified_claims(text: str) -> dict[str, Any]:
     """Return the claims of a JWT, for selecting its rules. Raise ``Unauthenticated`` if invalid."""
     try:
-        return jwt.decode(text, options={"verify_signature": False})
+        payload = jwt.decode(text, options={"verify_signature": False})
     except (jwt.PyJWTError, ValueError, RecursionError):
         raise Unauthenticated("The JWT is malformed. Check the path of its file.") from None
+    if not (isinstance(subject := payload.get("sub"), str) and subject and subject.isprintable()):
+        raise Unauthenticated(f"The JWT's claim 'sub' is {quoted(subject)}. Use printable text.")
+    return payload
 
 
 class Issuer:
@@ -94,7 +96,7 @@ class Issuer:
         interval_ns = RETRY_NS if self._failure else REFRESH_NS
         return not self._fetching and self._clock() - self.attempted_ns >= interval_ns
 
-    async def verify(self, text: str, audience: str, in_turn: InTurn = at_once) -> None:
+    async def verify(self, text: str, rule: TrustRule, in_turn: InTurn = at_once) -> None:
         """Check the signature, algorithm, issuer, audience and validity period of a JWT.
 
         Raises:
@@ -103,7 +105,7 @@ class Issuer:
             Unavailable: This node has no recent keys of the issuer.
         """
         tried = self._keys if self.has_keys else None
-        is_signed = partial(self._is_signed, text, audience)
+        is_signed = partial(self._is_signed, text, rule)
         if tried and await in_turn(is_signed):
             return
         # The issuer may have a new key, even if this node has just fetched the keys by itself.
@@ -122,7 +124,14 @@ class Issuer:
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )
 
-    def _is_signed(self, text: str, audience: str) -> bool:
+    def knows(self, text: str, rule: TrustRule) -> bool:
+        """Return True if a cached key has signed a JWT, even if its claims are invalid."""
+        try:
+            return self.has_keys and self._is_signed(text, rule)
+        except Unauthenticated as error:
+            return isinstance(error, TokenExpired | InvalidClaim)
+
+    def _is_signed(self, text: str, rule: TrustRule) -> bool:
         """Return True if a key signed the JWT. Raise ``Unauthenticated`` if a claim is invalid."""
         try:
             key_id = jwt.get_unverified_header(text).get("kid")
@@ -133,9 +142,9 @@ class Issuer:
                         text,
                         key.jwk.key,
                         algorithms=key.algorithms,
-                        issuer=self._rule.issuer,
-                        audience=audience,
-                        leeway=_SKEW_S,
+                        issuer=rule.issuer,
+                        audience=rule.audience,
+                        leeway=rule.leeway_ms / 1000,
                         options={"require": ["exp", "iss", "aud", "sub"]},
                     )
                     return True
@@ -144,10 +153,23 @@ class Issuer:
                 "The JWT has expired. Check that its issuer is running and replaces the JWT, and "
                 "that the clocks are correct."
             ) from None
+        except jwt.InvalidAudienceError:
+            raise InvalidClaim(
+                f"The JWT's claim 'aud' is {quoted(unverified_claims(text)['aud'])}. Request a JWT "
+                "for the audience of the trust rule."
+            ) from None
+        except jwt.ImmatureSignatureError:
+            raise InvalidClaim(
+                "The JWT's claim 'nbf' or 'iat' is in the future. Correct the clocks, or raise the "
+                "trust rule's --leeway."
+            ) from None
+        except jwt.MissingRequiredClaimError as error:
+            raise InvalidClaim(
+                f"The JWT's claim {error.claim!r} is missing. Configure the issuer to add it."
+            ) from None
         except (jwt.PyJWTError, TypeError, ValueError, OverflowError) as error:
             raise Unauthenticated(
-                f"The JWT is invalid ({str(error)[:100]}). Use a current JWT that has an expiry "
-                "and the audience of the trust rule."
+                f"The JWT is invalid ({quoted(str(error))}). Request a new JWT from the issuer."
             ) from None
         return False
 

@@ -6,17 +6,24 @@ fails, and has recent keys when an outage of the issuer begins.
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from waypost._protocol.claims import select_claims
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import JWT_CHARS_MAX, Match, Mismatch, TrustRule, match_claims
+from waypost._protocol.trust_rules import Match, TrustRule, match_claims, validate_jwt_size
+from waypost._server.features.access.refusal_reasons import (
+    InvalidClaim,
+    NearMiss,
+    RefusalLog,
+    quoted,
+)
 from waypost._server.features.access.signature_checks import InTurn, SignatureChecks
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
-from waypost.errors import TokenExpired, Unauthenticated, Unavailable
+from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
 
 if TYPE_CHECKING:
     from waypost._server.features.access.issuers import Issuer
@@ -24,6 +31,7 @@ if TYPE_CHECKING:
 _SECOND_NS: Final = 1_000_000_000
 
 _Source = tuple[str, ...]
+_Candidate = tuple[TrustRule, Match]
 
 
 def _source_of(rule: TrustRule) -> _Source:
@@ -36,6 +44,19 @@ def _has_audience(claims: dict[str, Any], audience: str) -> bool:
     return audience in claimed if isinstance(claimed, list) else audience == claimed
 
 
+class _Login(NamedTuple):
+    text: str
+    payload: dict[str, Any]
+    sender: str
+    in_turn: InTurn
+
+
+def _weight(login: _Login, rule: TrustRule, error: WaypostError) -> tuple[bool, ...]:
+    """Return a key that is largest for the refusal of the rule that the client probably meant."""
+    kinds = TokenExpired, InvalidClaim, Unavailable
+    return _has_audience(login.payload, rule.audience), *(isinstance(error, each) for each in kinds)
+
+
 class TrustedIssuers:
     """The issuers of a node's trust rules."""
 
@@ -46,6 +67,7 @@ class TrustedIssuers:
         self._issuers: dict[_Source, Issuer] = {}
         self._import: asyncio.Future[object] | None = None
         self._checks = SignatureChecks()
+        self._log = RefusalLog(node.clock)
         self._ticked_ns = node.clock()
         node.on_tick.append(self._tick)
         node.problems.add(self._problems, is_private=True)
@@ -59,41 +81,95 @@ class TrustedIssuers:
             Overloaded: The account ``sender`` has too many logins in progress.
         """
         with self._checks.login(sender) as in_turn:
-            return await self._verify(text, in_turn)
+            login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
+            candidates, misses = dict[_Source, list[_Candidate]](), list[NearMiss]()
+            for _, rule in sorted(self._node.catalog.identities.rules.items()):
+                if login.payload.get("iss") != rule.issuer:
+                    continue
+                await pause()
+                claims = select_claims(login.payload, ["sub", *dict(rule.globs)])
+                if isinstance(match := match_claims(rule, claims), Match):
+                    candidates.setdefault(_source_of(rule), []).append((rule, match))
+                else:
+                    misses.append(NearMiss(rule, claims, match.unmet))
+            if not candidates:
+                raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
+            return await self._first_accepting(login, list(candidates.values()))
 
-    async def _verify(self, text: str, in_turn: InTurn) -> tuple[TrustRule, Match]:
-        rules = sorted(self._node.catalog.identities.rules.items())
-        refusal: Unauthenticated | Unavailable = not_admitted(
-            self._node,
-            "No trust rule matches the issuer and the subject of the JWT. Ask an admin to check "
-            "'waypost trust list'.",
+    async def _payload_of(self, text: str, sender: str) -> dict[str, Any]:
+        """Return the unverified claims of a JWT, or raise ``Unauthenticated``."""
+        try:
+            if not self._node.catalog.identities.rules:
+                raise not_admitted(
+                    self._node, "No trust rule matches, because none exists. Add one."
+                )
+            validate_jwt_size(text)
+            await asyncio.shield(self._begin_import())
+            from waypost._server.features.access.issuers import unverified_claims
+
+            await pause()
+            return unverified_claims(text)
+        except Unauthenticated as error:
+            self._log.write(sender, error.message)
+            raise
+
+    async def _no_rule(self, login: _Login, miss: NearMiss | None) -> Unauthenticated:
+        """Log why the claims of a JWT match no rule, and return the error for its client."""
+        issuer, subject = (quoted(login.payload.get(claim)) for claim in ("iss", "sub"))
+        message = (
+            f"No trust rule matches the JWT of the issuer {issuer} for the subject {subject}. Ask "
+            "an admin to check the node's log."
         )
-        if not rules or len(text) > JWT_CHARS_MAX:
-            raise refusal
-        await asyncio.shield(self._begin_import())
-        from waypost._server.features.access.issuers import unverified_claims
+        if miss is None:
+            self._log.write(login.sender, f"Its claim 'iss' is {issuer}, which no trust rule has.")
+        elif await login.in_turn(partial(self._issuer_of(miss.rule).knows, login.text, miss.rule)):
+            self._log.write(login.sender, miss.for_log(), miss.rule.name)
+            message = miss.for_client()
+        else:
+            self._log.write(login.sender, f"{miss.for_log()} Its signature is not verified.")
+        return not_admitted(self._node, message)
 
-        await pause()
-        claims = unverified_claims(text)
-        subject = claims.get("sub")
-        for _, rule in rules:
-            if claims.get("iss") != rule.issuer or not isinstance(subject, str):
-                continue
-            match = match_claims(rule, select_claims(claims, ["sub", *dict(rule.globs)]))
-            if isinstance(match, Mismatch):
-                continue
-            name = match.name
-            try:
-                await self._issuer_of(rule).verify(text, rule.audience, in_turn)
-            except (Unauthenticated, Unavailable) as error:
-                # Two clusters can use the same issuer name with different keys.
-                refusal = refusal if isinstance(refusal, TokenExpired) else error
-                if isinstance(error, TokenExpired) and _has_audience(claims, rule.audience):
-                    for callback in self.on_expired_jwt:
-                        callback(f"{name}@{rule.name}")
-            else:
-                return rule, match
-        raise refusal
+    async def _first_accepting(self, login: _Login, groups: list[list[_Candidate]]) -> _Candidate:
+        """Try each group of rules with its keys, so that a slow source does not delay the others.
+
+        Two clusters can use the same issuer name with different keys.
+        """
+        refusals: list[tuple[_Candidate, Unauthenticated | Unavailable]] = []
+
+        async def attempt(group: list[_Candidate]) -> _Candidate | None:
+            for rule, match in group:
+                try:
+                    await self._issuer_of(rule).verify(login.text, rule, login.in_turn)
+                except (Unauthenticated, Unavailable) as error:
+                    refusals.append(((rule, match), error))
+                else:
+                    return rule, match
+            return None
+
+        attempts = [asyncio.create_task(attempt(group)) for group in groups]
+        try:
+            while attempts:
+                done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+                for each in attempts:
+                    if each in done and (accepted := each.result()):
+                        return accepted
+                attempts = [each for each in attempts if each not in done]
+        finally:
+            for each in attempts:
+                each.cancel()
+        candidate, error = max(refusals, key=lambda each: _weight(login, each[0][0], each[1]))
+        self._report(login, *candidate, error)
+        raise error
+
+    def _report(self, login: _Login, rule: TrustRule, match: Match, error: WaypostError) -> None:
+        reason = f"Its subject {quoted(match.claims['sub'])} matches the trust rule {rule.name!r}"
+        if not _has_audience(login.payload, rule.audience):
+            reason += f", which requires the audience {rule.audience!r}"
+        elif isinstance(error, TokenExpired):
+            for callback in self.on_expired_jwt:
+                callback(f"{match.name}@{rule.name}")
+        signed_for = rule.name if isinstance(error, TokenExpired | InvalidClaim) else ""
+        self._log.write(login.sender, f"{reason}. {error.message}", signed_for)
 
     async def load(self, rule: TrustRule) -> str:
         """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""

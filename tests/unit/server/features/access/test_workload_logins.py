@@ -133,7 +133,7 @@ async def test_workload_registers_its_name_and_renews_its_token(
 async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
     await administer(node, "trust", rule=rule)
     for text in (
-        signed(exp=time.time() - 60),
+        signed(exp=time.time() - 61),
         signed(exp=None),
         signed(nbf=time.time() + 600),
         signed(aud="vault"),
@@ -458,7 +458,7 @@ async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRul
         await issuer.fetch()
         for algorithm in "RS256", "RS512", "PS256":
             with contextlib.suppress(Unauthenticated):
-                await issuer.verify(signed(key, algorithm), "waypost")
+                await issuer.verify(signed(key, algorithm), rule)
                 verified.append(algorithm)
         assert verified == accepted
 
@@ -602,26 +602,27 @@ async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> Non
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         url = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        issuer = issuers.Issuer(replace(RULE, issuer=url), lambda: now_ns)
+        rule = replace(RULE, issuer=url)
+        issuer = issuers.Issuer(rule, lambda: now_ns)
         old, new = signed(iss=url), signed(OTHER_KEY, iss=url)
         try:
             await issuer.fetch()
-            await issuer.verify(old, "waypost")
+            await issuer.verify(old, rule)
             keys[0] = OTHER_KEY
             # Nomad does not retry a login, so the node's own fetch must not delay the next one.
             with contextlib.suppress(Unauthenticated):  # The fetch may outlast the login.
-                await issuer.verify(new, "waypost")
+                await issuer.verify(new, rule)
             await wait_until(lambda: issuer._fetching is None, "the fetch has finished")
-            await issuer.verify(new, "waypost")
+            await issuer.verify(new, rule)
             with pytest.raises(Unauthenticated):
-                await issuer.verify(old, "waypost")
+                await issuer.verify(old, rule)
             assert len(paths) == 4  # The second unknown key caused no further fetch.
             keys.clear()
             now_ns += issuers.STALE_NS - 1
-            await issuer.verify(new, "waypost")
+            await issuer.verify(new, rule)
             now_ns += 1
             with pytest.raises(Unavailable):
-                await issuer.verify(new, "waypost")
+                await issuer.verify(new, rule)
         finally:
             server.shutdown()
 

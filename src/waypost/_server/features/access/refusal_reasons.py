@@ -1,0 +1,83 @@
+"""Explain why a login is refused, to its client and in the node's log.
+
+Only the log names rules and globs, which may belong to other tenants. A client learns the name of
+a wrong claim only if the issuer has signed its JWT, so a forger cannot guess one claim at a time.
+"""
+
+import logging
+from collections.abc import Callable
+from itertools import takewhile
+from operator import eq
+from typing import Final, NamedTuple
+
+from waypost._protocol.claims import NAME, Claims
+from waypost._protocol.trust_rules import TrustRule
+from waypost._server.tenants import describe
+from waypost.errors import Unauthenticated, shortened
+
+log = logging.getLogger("waypost.server")
+
+LINES_PER_MINUTE: Final = 10
+"""The number of different reasons that are logged for a rule, or for all unverified JWTs.
+
+It is enough for a person who tries out a rule.
+"""
+_MINUTE_NS: Final = 60 * 10**9
+_QUOTED_CHARS_MAX: Final = 200
+"""The maximum length of a quoted claim, which fits the subjects of GitHub and Nomad."""
+
+
+class InvalidClaim(Unauthenticated):
+    """A JWT has a valid signature, but its audience or one of its times is wrong or missing."""
+
+
+def quoted(value: object) -> str:
+    """Return a claim's value as one short line of ASCII."""
+    return "missing" if value is None else shortened(ascii(value), _QUOTED_CHARS_MAX)
+
+
+class NearMiss(NamedTuple):
+    """A rule that has the issuer of a JWT, but requires other claims."""
+
+    rule: TrustRule
+    claims: Claims
+    unmet: list[tuple[str, str]]
+
+    def distance(self) -> tuple[int, int]:
+        """Return a key that is smallest for the rule that the client probably meant."""
+        claim, glob = self.unmet[0]
+        same = map(eq, glob, str(self.claims.get(claim, "")))
+        return len(self.unmet), -sum(takewhile(bool, same))
+
+    def for_client(self) -> str:
+        claim, _ = self.unmet[0]
+        return (
+            f"No trust rule matches the JWT, whose claim {claim!r} is "
+            f"{quoted(self.claims.get(claim))}. Ask an admin to check the node's log."
+        )
+
+    def for_log(self) -> str:
+        reasons = "; ".join(
+            f"its claim {claim!r} is {quoted(self.claims.get(claim))} instead of {glob!r}"
+            for claim, glob in self.unmet
+        )
+        hint = " See 'Match claims' in docs/how-to/login.md." * (NAME in reasons)
+        return f"The closest trust rule is {self.rule.name!r}, but {reasons}.{hint}"
+
+
+class RefusalLog:
+    """The reasons that a node has logged in the current minute."""
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self._began_ns = clock()
+        self._logged: dict[str, set[str]] = {}
+
+    def write(self, sender: str, reason: str, signed_for: str = "") -> None:
+        """Log a new reason. Forgers cannot use up the lines of the rule ``signed_for``."""
+        if (now_ns := self._clock()) - self._began_ns >= _MINUTE_NS:
+            self._began_ns, self._logged = now_ns, {}
+        logged = self._logged.setdefault(signed_for, set())
+        if reason not in logged and len(logged) < LINES_PER_MINUTE:
+            logged.add(reason)
+            log.warning("Refused a JWT from %s. %s", describe(sender), reason)
