@@ -41,7 +41,7 @@ from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.requests import check_head, check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.registry.auth.connections import ConnectionTracker
-from waypost._server.tenants import SharedLimit, account_at, describe
+from waypost._server.tenants import SharedLimit, account_at, describe, is_address
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
 
@@ -149,10 +149,16 @@ class ConsulProxy:
             method,
             _without(http.head.raw_path + b"?" + http.query_string, (b"token",)),
             self._clients.token_of(http),
-            await read_body(http),
+            b"",
             encode_headers(forwarded),
             account_at(network_of(http.client.address)),
         )
+        accounts = self._session.accounts
+        if self._session.tunnels is not None:
+            await accounts.confirm(request, ACCOUNT_S)
+        if not is_address(account := accounts.of(request)):
+            http.client.info.count_toward_account(account)
+        request = msgspec.structs.replace(request, body=await read_body(http))
         limit = self._blocking if method == "GET" and _is_blocking(query) else self._requests
         account = await self._admit(request, limit)
         try:
@@ -163,10 +169,8 @@ class ConsulProxy:
     async def _admit(self, request: Request, limit: SharedLimit) -> str:
         """Count a request toward its account and return that, or raise ``Overloaded``."""
         accounts = self._session.accounts
-        if self._session.tunnels is not None:
-            await accounts.confirm(request, ACCOUNT_S)
-            if not limit.room(accounts.of(request)):  # Other clients may share its address.
-                await accounts.confirm(request, HOLD_S)
+        if self._session.tunnels is not None and not limit.room(accounts.of(request)):
+            await accounts.confirm(request, HOLD_S)  # Other clients may share its address.
         if not limit.room(account := accounts.of(request)):
             raise Overloaded(
                 f"This agent has too many requests of {describe(account)} in progress. Retry "

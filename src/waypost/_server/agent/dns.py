@@ -29,6 +29,7 @@ from waypost._server.api.dns.datagrams import Address, Datagrams, Send
 from waypost._server.api.dns.forwarder import may_forward_for
 from waypost._server.api.dns.message import (
     AAAA,
+    IN,
     NOERROR,
     NXDOMAIN,
     QUESTION_AT,
@@ -59,6 +60,8 @@ AT_ONCE_MAX: Final = 1_024
 """The number of queries that may wait for the node, for internal and for external names each."""
 SENT_MAX: Final = 240
 """The number of those that are in flight. A node allows 256 slow requests per connection."""
+QUERY_BYTES_MAX: Final = 1_232
+"""The size of a forwarded query, which the cache stores too. It is the usual limit of EDNS."""
 _DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
 _DIGEST: Final = b"digest"
 """The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
@@ -155,7 +158,7 @@ class DnsProxy:
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
         account, waiting = account_at(network_of(client[0])), self._queue_of(question).waiting
-        if not waiting.room(account):
+        if not waiting.room(account) or len(data) > QUERY_BYTES_MAX:
             send(self._cached_reply(data, question, over_tcp))
             return
 
@@ -266,12 +269,8 @@ def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
 
 def _is_spare(question: Question, reply: bytes) -> bool:
     """Return True if a client could get any number of such replies by making up questions."""
-    has_no_records = reply[6:8] == bytes(2)
-    return (
-        reply[3] & 0xF == NXDOMAIN
-        or (has_no_records and question.kind not in (A, AAAA, SRV))
-        or b"addr" in question.labels[1:2]
-    )
+    is_usual = question.kind in (A, AAAA, SRV) and question.rr_class == IN
+    return reply[3] & 0xF == NXDOMAIN or not is_usual or b"addr" in question.labels[1:2]
 
 
 def _parse(data: bytes) -> bytes | Question | None:

@@ -18,7 +18,6 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from msgspec import structs
@@ -130,7 +129,9 @@ class AgentSession:
         self._changed = asyncio.Event()
         self._reconciled_s: float | None = None
         """The time of the first comparison of the journal since the session was last lost."""
-        self.accounts = Accounts(partial(self._account_of, self.new_link()), default_token)
+        self._link = self.new_link()
+        """The connection for results and accounts, whose requests and responses are small."""
+        self.accounts = Accounts(self._account_of, default_token)
         self._replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
 
     @property
@@ -193,9 +194,9 @@ class AgentSession:
     def _has_pending(self, token: str | None = None) -> bool:
         return self._journal.has_pending(sha256_of(self.default_token()), token)
 
-    async def _account_of(self, link: Link, token_hash: bytes) -> str:
+    async def _account_of(self, token_hash: bytes) -> str:
         request = wire.encode(wire.AgentAccount(self.name, token_hash))
-        return wire.decode_text(await link.request(wire.AGENT_ACCOUNT, request))
+        return wire.decode_text(await self._link.request(wire.AGENT_ACCOUNT, request))
 
     def new_link(self) -> Link:
         """Return another connection to the current node, which follows a failover."""
@@ -357,13 +358,12 @@ class AgentSession:
         return body
 
     async def _keep_sending_results(self) -> None:
-        link = self.new_link()
         while True:
             await self._are_results_due.wait()
             self._are_results_due.clear()
             while self.tunnels is not None and (results := self._checks.results()):
                 batch = wire.AgentResults(self._sender(), results)
-                if await self._about_checks(link, wire.AGENT_RESULTS, batch) is None:
+                if await self._about_checks(self._link, wire.AGENT_RESULTS, batch) is None:
                     await asyncio.sleep(REPORT_S)
                     continue
                 self._checks.confirm(results)

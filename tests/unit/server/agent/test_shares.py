@@ -15,6 +15,7 @@ from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.health_checks import Check, is_live_agent
+from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import accounts, cache, checks, consul, dns, journal, link, session
 from waypost._server.agent.replay import LOGGED_MAX
 from waypost._server.agent.tunnels import Request
@@ -23,8 +24,9 @@ from waypost._server.features.checks import agent_sessions
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
+from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded
 
 Start = Callable[[], contextlib.AbstractAsyncContextManager[RunningAgent]]
@@ -251,6 +253,8 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
         flood = [asyncio.create_task(agent.lookup(f"n{n}.invalid")) for n in range(2)]
         await wait_until(lambda: len(waiting) == 2, "the queries reach the node")
 
+        ledger = server.registry.connection_tracker._ledger
+        assert ledger.resources[WATCHED].held(account_at("127.0.0.1")), "The agent does not pay."
         assert await agent.lookup("more.invalid") == "SERVFAIL"
         assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
         mark = agent.agent._journal.mark()
@@ -274,7 +278,29 @@ async def test_made_up_names_do_not_displace_cached_answers(
         assert await agent.lookup("web.service.consul") == ["127.0.0.1"]
 
 
+async def test_oversized_query_is_not_forwarded(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns, "QUERY_BYTES_MAX", 20)
+    async with start() as agent:
+        assert await agent.lookup("m1.node.consul") == "SERVFAIL"
+
+
 # Requests and the journal
+
+
+async def test_upload_counts_toward_its_tenant_and_not_its_address(start: Start, web: str) -> None:
+    async with start() as agent:
+        await agent.get("health/service/web", token=web)
+        _, writer = await asyncio.open_connection(*split_host_port(agent.agent.addresses["http"]))
+        head = f"PUT /v1/kv/web?token={web} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 50000"
+        writer.write(f"{head}\r\n\r\n".encode() + bytes(40_000))
+
+        resources = agent.agent._tracker._ledger.resources
+        await wait_until(
+            lambda: UNFINISHED in resources and resources[UNFINISHED].held("web"), "the body counts"
+        )
+        writer.close()
 
 
 async def test_blocking_queries_of_one_tenant_leave_room(

@@ -2,7 +2,7 @@
 
 A connection is closed after ``IDLE_S`` without a query, and reading pauses while the client is not
 reading its replies. New connections are rejected when the node is short of file descriptors. Above
-``CONNECTIONS_MAX``, a connection of the network with the most connections is closed.
+``CONNECTIONS_MAX``, the least recently used connection of the network with the most is closed.
 """
 
 import asyncio
@@ -67,14 +67,12 @@ class DnsConnection(asyncio.Protocol):
         self._start_idle_timer()
 
     def _choose_to_close(self) -> "DnsConnection":
-        """Return a connection from the network with the most connections, preferring this one."""
-        counts = Counter(each._network for each in self._all)
-        ((network, most),) = counts.most_common(1)
-        if most <= counts[self._network] + 1:
-            return self
-        other = next(each for each in self._all if each._network == network)
-        self._all.remove(other)
-        return other
+        """Return the connection of the largest network that has been idle for the longest time."""
+        ((network, _),) = Counter(each._network for each in self._all).most_common(1)
+        theirs = (each for each in self._all if each._network == network)
+        oldest = min(theirs, key=lambda each: each._timer.when())
+        self._all.remove(oldest)
+        return oldest
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._client_info.leave()

@@ -38,7 +38,7 @@ from waypost._server.catalog.permissions import may_request
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.reports import validate_report
-from waypost._server.registry.auth.connections import NATIVE
+from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
@@ -400,7 +400,14 @@ class RequestHandler:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
             answer = partial(self._agent_apis.answer_dns, query, self._client_address)
-            self._respond_later(frame_id, wire.PIECE, answer, len(body))
+            # Anyone can send queries to an agent, so they must not use up the agent's limits.
+            sender = self._registry.connection_tracker.enter("dns", self._client_address)
+            try:
+                task = self._respond_later(frame_id, wire.PIECE, answer, len(body), holder=sender)
+            except Overloaded:
+                sender.leave()
+                raise
+            task.add_done_callback(lambda _: sender.leave())
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
         service, rounds = validate_service(load.service), self._features.load_rounds
@@ -657,17 +664,19 @@ class RequestHandler:
         size: int = STRING_CHARS_MAX,
         *,
         is_urgent: bool = False,
+        holder: ClientInfo | None = None,
     ) -> "asyncio.Task[None]":
         """Respond from a task. ``size`` is the memory that the request holds until then.
 
-        An urgent request does not wait behind reads, or for room in its identity's limits.
+        The memory counts toward ``holder``, by default the connection. An urgent request does not
+        wait behind reads, or for room in its identity's limits.
         """
         if len(self._tasks) >= TASKS_MAX:
             raise Overloaded(
                 f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
                 "some of them to finish."
             )
-        client_info, size = self._connection.client_info, _TASK_BYTES + size
+        client_info, size = holder or self._connection.client_info, _TASK_BYTES + size
         if is_urgent and len(self._tasks) < _URGENT_TASKS_MAX:
             size = 0
         client_info.hold_more(WATCHED, size)

@@ -130,10 +130,17 @@ class ClientInfo:
     def count_toward(self, principal: Principal | None) -> None:
         """Count the connection and its bytes toward a principal, or raise ``Overloaded``."""
         if principal is not None:
-            self._count_for(principal.usage)
-            self.is_counted = True
-            if self._held:
-                self._move_held(principal.usage)
+            self._count_with(principal.usage)
+
+    def count_toward_account(self, account: str) -> None:
+        """Count the connection toward an identity that a node has confirmed to an agent."""
+        self._count_with(self._all.usage_of_account(account))
+
+    def _count_with(self, usage: Usage | None) -> None:
+        self._count_for(usage)
+        self.is_counted = True
+        if self._held:
+            self._move_held(usage)
 
     def forget(self) -> None:
         """Stop counting the connection toward anyone, because its next user may be another."""
@@ -397,7 +404,7 @@ class ConnectionTracker:
         self.on_expired_token: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each expired token that is refused."""
         self._by_identity: dict[str, Usage] = {}
-        self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
+        self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
         self._recent: dict[tuple[str, str, str], int] = {}
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
@@ -477,8 +484,9 @@ class ConnectionTracker:
         Return None for an admin, because admins have no limits.
         """
         if principal is None or not principal.has_token:
-            who = account_at(network_of(address), is_tenant=not self.is_enforced)
-            return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
+            # The clients of an agent can choose any number of loopback addresses.
+            is_tenant = self._node is not None and not self.is_enforced
+            return self.usage_of_account(account_at(network_of(address), is_tenant=is_tenant))
         if principal.identity.grants.admin:
             return None
         who = principal.identity.name
@@ -486,6 +494,10 @@ class ConnectionTracker:
             self._forget_revoked()
             self._by_identity[who] = self._new(who)
         return self._by_identity[who]
+
+    def usage_of_account(self, account: str) -> Usage:
+        """Return the counters of an account, which exist only while they are in use."""
+        return self._in_use.get(account) or self._in_use.setdefault(account, self._new(account))
 
     def _forget_revoked(self) -> None:
         """Drop the counters of revoked identities, once they outnumber the existing ones."""

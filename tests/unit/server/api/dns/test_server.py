@@ -103,7 +103,7 @@ async def test_malformed_or_idle_connection_is_closed(
             writer.close()
 
 
-async def test_connection_over_the_limit_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_over_the_limit_closes_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
 
     async with running_dns() as dns:
@@ -113,8 +113,10 @@ async def test_connection_over_the_limit_is_closed(monkeypatch: pytest.MonkeyPat
             writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
             assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
         reader, writer = await asyncio.open_connection(*dns.address)
+        writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
+        assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
         with contextlib.suppress(ConnectionError):
-            assert await reader.read() == b""
+            assert await retained[0][0].read() == b""
         writer.close()
         for _, each in retained:
             each.close()
