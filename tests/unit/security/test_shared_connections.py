@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import NamedTuple
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,9 +12,12 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connected
 from tests.support.waiting import wait_until
 from waypost._protocol.identities import Grants
+from waypost._server.api.http_server.app import ChunkedResponse
+from waypost._server.api.http_server.request import HttpClient, Request, RequestHead
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth import limits
 from waypost._server.registry.auth.limits import Limits
+from waypost._server.runtime.chunking import CHUNK_BYTES
 
 
 class Response(NamedTuple):
@@ -210,6 +214,29 @@ async def test_response_to_an_unread_body_announces_the_close(
 
     assert (response.status, b"Connection: close" in response.head) == (403, True)
     assert await connection.reader.read() == b""
+
+
+async def test_head_of_a_stream_announces_the_close(server: LocalServer, connect: Connect) -> None:
+    response = await (await connect()).request("HEAD /api/v1/watch", await allow(server, "pay"))
+
+    assert (response.status, b"Connection: close" in response.head) == (200, True)
+
+
+async def test_request_ends_with_the_last_byte_of_its_response() -> None:
+    connection = Mock(is_stopping=False, drained=AsyncMock())
+    head = RequestHead("GET", "/", b"/", b"", {})
+    request = Request(connection, HttpClient(address="", info=Mock()), head)
+
+    await ChunkedResponse([bytes(CHUNK_BYTES)] * 2, b"text/plain").send(request)
+
+    calls = [call[0] for call in connection.method_calls]
+    assert calls == ["write", "write", "drained", "write", "completed"]
+
+
+async def test_basic_credentials_that_are_not_ascii_are_refused(connect: Connect) -> None:
+    more = "authorization: Basic \xe9\r\n"
+
+    assert (await (await connect()).request("GET /api/v1/services", more=more)).status == 401
 
 
 async def test_response_during_shutdown_announces_the_close(

@@ -197,8 +197,10 @@ class ConsulProxy:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._reads.discard(task)
         gone.cancel()
-        if task.cancel() or task.cancelled():
+        if task.cancel():
             raise ClientGone
+        if task.cancelled():
+            raise _unreachable("The agent is stopping. Try again.")
         return task.result()
 
     # Reads

@@ -67,3 +67,17 @@ async def test_write_that_crosses_the_close_of_its_tunnel_is_repeated(
         monkeypatch.setattr(connection, "_parse", lambda _: getattr(connection, why)())
 
         await agent.put("kv/a", 2)
+
+
+async def test_blocking_query_gets_a_temporary_error_when_the_agent_stops(
+    server: LocalServer,
+) -> None:
+    await server.register("orders", "1")
+    async with running(server.native_address) as agent:
+        path = f"health/service/orders?index={server.node.revision}"
+        query = asyncio.create_task(agent.get(path, 500))
+        await wait_until(lambda: len(server.node.observers.watches), "the query is blocked")
+
+        await agent.agent.stop()
+
+        assert (await query).headers["connection"] == "close"

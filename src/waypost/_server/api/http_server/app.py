@@ -64,8 +64,11 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
             self.status_code, headers, size, (size, id(max(self.parts, key=len)))
         )
         async for chunk in cooperatively(joined(self.parts)):
+            size -= len(chunk)
+            if not size:  # With the last byte, a proxy may give the connection to another client.
+                request.end_response(chunk)
+                return
             await request.write(chunk)
-        request.end_response()
 
 
 def compacted(parts: list[bytes]) -> list[bytes]:

@@ -259,15 +259,21 @@ class Request:
 
     async def write(self, chunk: bytes) -> None:
         """Send a part of the body, and wait until the write buffer has drained."""
-        if chunk and not (self._is_gone or self.method == "HEAD"):
-            framed = [b"%x\r\n" % len(chunk), chunk, b"\r\n"] if self._is_chunked else [chunk]
-            self._connection.write(framed)
+        if self._send_chunk(chunk):
             await self._connection.drained(*self._retained)
 
-    def end_response(self) -> None:
+    def _send_chunk(self, chunk: bytes) -> bool:
+        if not chunk or self._is_gone or self.method == "HEAD":
+            return False
+        framed = [b"%x\r\n" % len(chunk), chunk, b"\r\n"] if self._is_chunked else [chunk]
+        self._connection.write(framed)
+        return True
+
+    def end_response(self, last_chunk: bytes = b"") -> None:
         """Finish the response that ``start_response`` began, if there is one."""
         if self._is_gone or not self.is_responding:
             return
+        self._send_chunk(last_chunk)
         if self._is_chunked:
             self._connection.write([b"0\r\n\r\n"])
         self.is_over = True

@@ -1,6 +1,5 @@
 """Extract a token from the Authorization or X-Consul-Token header, or from a Consul API URL."""
 
-import binascii
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -55,5 +54,5 @@ def sent_token(headers: Mapping[str, str]) -> str:
         return found[2]
     try:
         return b64decode(found[2], validate=True).decode("latin-1").partition(":")[2]
-    except binascii.Error:
+    except ValueError:
         return ""
