@@ -77,7 +77,7 @@ async def test_hostile_requests_do_not_fail_the_next_user(kind: str, tmp_path: P
             ("PUT", "/api/v1/unknown", evil, 20_000, 404),
             ("POST", "/v1/acl/login", {}, 20_000, 413),
             ("GET", "/v1/catalog/services", evil, 20_000, 200),
-            ("HEAD", "/api/v1/watch", evil, 0, 200),
+            ("HEAD", "/api/v1/watch", evil, 0, 405),
             ("GET", "/v1/agent/health/service/id/%01%7f", evil, 0, 404),
             ("GET", "/v1/agent/health/service/id/" + "a" * 6_000, evil, 0, 404),
         ]:

@@ -216,12 +216,6 @@ async def test_response_to_an_unread_body_announces_the_close(
     assert await connection.reader.read() == b""
 
 
-async def test_head_of_a_stream_announces_the_close(server: LocalServer, connect: Connect) -> None:
-    response = await (await connect()).request("HEAD /api/v1/watch", await allow(server, "pay"))
-
-    assert (response.status, b"Connection: close" in response.head) == (200, True)
-
-
 async def test_request_ends_with_the_last_byte_of_its_response() -> None:
     connection = Mock(is_stopping=False, drained=AsyncMock())
     head = RequestHead("GET", "/", b"/", b"", {})

@@ -78,6 +78,6 @@ async def test_blocking_query_gets_a_temporary_error_when_the_agent_stops(
         query = asyncio.create_task(agent.get(path, 500))
         await wait_until(lambda: len(server.node.observers.watches), "the query is blocked")
 
-        await agent.agent.stop()
+        await agent.agent._http.stop()
 
         assert (await query).headers["connection"] == "close"

@@ -77,8 +77,6 @@ def _framed(
             headers.append((b"content-length", b"%d" % length))
         elif http_version == "1.1":
             is_chunked = method != "HEAD"
-            # The head completes the response to HEAD, but a stream's handler may never end.
-            keeps &= is_chunked
             headers.append((b"transfer-encoding", b"chunked"))
         else:
             keeps = False
