@@ -22,9 +22,9 @@ BOUNDED = {
     "History._latest_services",
     "History.latest",
     "InstanceIndex._hints",
+    "NativeServer._sent",
     "RepeatedRequests._heads",
     "RepeatedRequests.get",
-    "RestApi._encoded",
     "SoloCore._log",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import waypost._server.api
-from waypost._protocol.commands import FireEvent, OpenLockSession, PutKey
+from waypost._protocol.commands import Deregister, FireEvent, OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, Identity
 from waypost._protocol.wire import Resolve
@@ -130,6 +130,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
 
 TESTED_SEPARATELY = {
     "on_checks",
+    "on_removal",
     "on_site_change",
     "lock_sessions.find",
     "awaits_providers",
@@ -248,14 +249,17 @@ async def test_lock_session_of_another_principal_is_not_found() -> None:
 async def test_listeners_get_no_changes_of_hidden_services() -> None:
     def subscribe(view: ReadView) -> list[list[object]]:
         recorder, checks, sites = Recorder(), list[object](), list[object]()
+        removed = list[object]()
         view.listen("", recorder)
         view.on_checks(lambda _, names: checks.extend(names))
         view.on_site_change(sites.extend)
-        return [recorder.received, checks, sites]
+        view.on_removal({SECRET}, removed.append)
+        return [recorder.received, checks, sites, removed]
 
     async with registry_with_secrets() as (features, view):
         whole, filtered = subscribe(features.registry.unfiltered), subscribe(view)
         await features.checks.report(SECRET, "i", SECRET, "critical")
+        await features.registry.write([Deregister(SECRET, "i")])
 
         assert all(SECRET in repr(received) for received in whole)
         assert SECRET not in repr(filtered)

@@ -562,6 +562,7 @@ class DigestTable(Table):
         during a refresh.
         """
         self._refreshing = asyncio.Lock()
+        reads.on_removal(self.rows, self._forget)
 
     def index(self) -> Revision:
         return max(min(self._changed, self._seen), self._others())
@@ -583,15 +584,22 @@ class DigestTable(Table):
                 await self._refresh_one(catalog, name)
             self._seen = began
 
+    def _forget(self, name: ServiceName) -> None:
+        if self._revisions.pop(name, None) is not None:
+            del self.rows[name]
+            self._changed = self._reads.catalog.revision
+
     async def _refresh_one(self, catalog: CatalogReader, name: ServiceName) -> None:
         revision = catalog.service_revision(name)
         if revision == self._revisions.get(name):
             return
         if revision is None:
-            del self._revisions[name], self.rows[name]
-            self._changed = catalog.revision
+            self._forget(name)
             return
         digest = await self._digest(catalog, name)
+        if self._reads.catalog.service(name) is None:
+            self._forget(name)
+            return
         self._revisions[name] = revision
         if self.rows.get(name) != digest:
             self.rows[name] = digest

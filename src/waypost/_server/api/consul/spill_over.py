@@ -7,6 +7,7 @@ low bits. The time ensures that the index increases. The checksum lets any node 
 client is up to date, even if the client got its index from a node with a different clock.
 """
 
+import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Callable
@@ -32,6 +33,15 @@ UNUSED_S: Final = 900.0
 
 TimedIndexes = OrderedDict[ServiceName, tuple[object, Revision, float]]
 """The last state, index and time of use of each service that uses other sites, oldest use first."""
+
+
+def _expire(cached: TimedIndexes) -> None:
+    """Drop the unused indexes, and do so again later if any remain."""
+    used_since_s = time.monotonic() - UNUSED_S
+    while cached and next(iter(cached.values()))[2] <= used_since_s:
+        cached.popitem(last=False)
+    if cached:
+        asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
 
 
 class SpillTopic:
@@ -76,12 +86,12 @@ class SpillTopic:
 
     def _remember(self, state: object, index: Revision) -> None:
         cached, now_s = self._timed_indexes, time.monotonic()
+        if not cached:
+            asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
         cached[self._name] = state, index, now_s
         cached.move_to_end(self._name)
-        for _ in range(2):  # This shrinks the cache without ever stalling the event loop.
-            used_s = next(iter(cached.values()))[2]
-            if len(cached) > _CACHE_MAX or now_s - used_s > UNUSED_S:
-                cached.popitem(last=False)
+        if len(cached) > _CACHE_MAX:
+            cached.popitem(last=False)
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since if self._is_timed() else self._here.has_changed(since)

@@ -212,6 +212,11 @@ class Replies:
         cached.digest = cached.digest or digest_of(cached.answer)
         return cached.answer, cached.digest
 
+    def expire(self) -> None:
+        """Clear the cache if it has grown for ``CACHE_S``."""
+        if self._now_s() - self._cleared_s > CACHE_S:
+            self.forget()
+
     def forget(self) -> None:
         """Clear the cache."""
         for each in self._cache:
@@ -287,7 +292,6 @@ class Replies:
         if (
             sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
             or self._cache_bytes + cached.size > CACHE_BYTES_MAX
-            or self._now_s() - self._cleared_s > CACHE_S
         ):
             self.forget()
         self._cache[over_tcp][key] = cached

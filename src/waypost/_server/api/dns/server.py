@@ -117,6 +117,7 @@ class DnsServer:
         for each in self._datagrams:
             asyncio.get_running_loop().add_reader(each, each.on_readable)
         self._registry.metrics.add(self._counts.metrics)
+        self._registry.node.on_tick.append(self._replies.expire)
         return address
 
     def start_tls(

@@ -172,6 +172,21 @@ def hash_code(counts: Counter[Status]) -> str:
     return "".join(f"{status}_{counts[status]}_" for status in sorted(counts) if counts[status])
 
 
+class _Cache:
+    """The rendered applications and responses, which all views of one node share."""
+
+    def __init__(self, unfiltered: ReadView) -> None:
+        self.responses = SharedResponses()
+        self._unfiltered = unfiltered
+        self._by_regions: dict[frozenset[str], dict[ServiceName, ApplicationView]] = {}
+
+    def applications(self, regions: frozenset[str]) -> dict[ServiceName, ApplicationView]:
+        if regions not in self._by_regions:
+            shown = self._by_regions[regions] = {}
+            self._unfiltered.across_sites(regions).on_removal(shown, shown.pop)
+        return self._by_regions[regions]
+
+
 class CatalogView:
     """Renders the catalog in Eureka's format and caches the results."""
 
@@ -183,7 +198,8 @@ class CatalogView:
     ) -> None:
         """Create a view. If ``reads`` is filtered, pass the unfiltered view as ``whole``.
 
-        The two views then share their indexes.
+        The two views then share their indexes and caches, so the memory does not grow with the
+        number of identities.
         """
         sites = [reads, *map(reads.at_site, reads.site_names[1:])]
         self._by_id: list[InstanceIndex[str]] = (
@@ -194,8 +210,10 @@ class CatalogView:
         )
         self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
-        self._shown: dict[ServiceName, ApplicationView] = {}
-        self._responses = SharedResponses()
+        self._cache: _Cache = whole._cache if whole else _Cache(reads)
+        self._shown = self._cache.applications(regions)
+        self._audience = object()
+        """The part of a response's key that stands for this view's permissions and regions."""
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """Return a view that also includes all instances of the given sites."""
@@ -218,8 +236,8 @@ class CatalogView:
         def version() -> Version:
             return Version(self._reads.catalog.revision)
 
-        key = what, form, gzip
-        return await self._responses.get(key, version, build, lane=key)
+        key = self._audience, what, form, gzip
+        return await self._cache.responses.get(key, version, build, lane=key)
 
     async def _all(self, form: Form) -> list[bytes]:
         revision, counts, parts = (
@@ -331,8 +349,6 @@ class CatalogView:
         """Yield an up-to-date view of each named service, or of every service."""
         if names is None:
             names = self._reads.catalog.service_names()
-            for gone in self._shown.keys() - set(names):
-                del self._shown[gone]
         async for service in cooperatively(names):
             if (shown := await self._service(service)) is not None:
                 yield service, shown
@@ -342,7 +358,6 @@ class CatalogView:
         catalog = self._reads.catalog
         revision, before = catalog.service_revision(service), self._shown.get(service)
         if revision is None:
-            self._shown.pop(service, None)
             return None
         if before is not None and before.revision >= revision:
             return before
@@ -360,7 +375,8 @@ class CatalogView:
             else:
                 view.add(record, self._info(record, is_resolvable=is_used), None)
         latest = self._shown.get(service)
-        if latest is None or latest.revision < revision:
+        is_gone = self._reads.catalog.service(service) is None
+        if not is_gone and (latest is None or latest.revision < revision):
             self._shown[service] = view
         return view
 

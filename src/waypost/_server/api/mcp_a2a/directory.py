@@ -49,6 +49,7 @@ class Directory:
         self._revision: Revision = 0
         self._requested_ms = 0
         self._reading = asyncio.Lock()
+        reads.on_removal(self._by_service, self._compare)
 
     async def all(
         self, shows: Shows, start: tuple[str, str] = ("", "")

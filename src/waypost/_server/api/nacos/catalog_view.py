@@ -64,7 +64,7 @@ spellings of its name.
 SWEEP_MS: Final = 60_000
 """How often the cached host lists of services without instances are dropped.
 
-A sweep visits every cached list, so it should not run on every request.
+A sweep visits every cached list, so it should not run on every tick.
 """
 _PAYLOADS_MAX: Final = 16
 """The maximum number of cached payloads per host list.
@@ -440,11 +440,14 @@ class CatalogView:
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
-            self._budget.sweep(self._wall_ms())
             hosts = self._in_use[key] = kind(
                 self._across, self._wall_ms, name, services, self._budget
             )
         return hosts
+
+    def sweep(self) -> None:
+        """Drop the cached lists of the services without instances, if that is due."""
+        self._budget.sweep(self._wall_ms())
 
     async def names(
         self, namespace: str | None, group: str | None, principal: Principal | None

@@ -106,6 +106,7 @@ class ConnectedClients:
         self.features = features
         self.registry = registry = features.registry
         self.view = CatalogView(registry.unfiltered, node.wall_ms)
+        node.on_tick.append(self.view.sweep)
         self.registrations = Registrations(node, features)
         self.stages = Stages()
         self.pusher = Pusher(node.clock)

@@ -37,12 +37,6 @@ _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 """The route pattern for a service name, which may have a ``namespace/`` prefix."""
-_SPARE: Final = 64
-"""The number of extra cache entries, in addition to one entry per service.
-
-The cache is cleared when it is full. Without extra entries, removing a few services would clear the
-whole cache.
-"""
 _NO_QUERY: Final = Parameters(b"", ())
 _OPENAPI: Final = document(OPERATIONS)
 _LINEARIZABLE: Final = b"consistency=linearizable"
@@ -70,8 +64,7 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
-        self._whole = reads
-        """The unfiltered view. The filtered copies of this API share ``_encoded``."""
+        reads.on_removal(self._encoded, self._encoded.pop)
 
     def filtered_for(self, reads: ReadView) -> "RestApi":
         """Return a copy of the API that only exposes the data visible through ``reads``.
@@ -147,8 +140,6 @@ class RestApi(HttpApi[Operation]):
             tag = etag([instances])
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
             name = self.reads.summary(service).shown_service
-            if len(self._encoded) >= len(self._whole.catalog.services) + _SPARE:
-                self._encoded.clear()
             cached = _EncodedService(revision, name, instances, tag, headers)
             self._encoded[service] = cached
         return cached

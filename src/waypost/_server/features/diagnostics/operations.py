@@ -101,11 +101,13 @@ class Diagnostics:
         self._node = registry.node
         self._reports = reports
         self._traffic = traffic
-        self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
-        """The most recent query, and whether each service matched that query.
+        self._query: Query | None = None
+        self._matches: dict[str, tuple[Revision | None, bool]] = {}
+        """Whether each service matched the most recent query.
 
         The matches are cached because the web console repeats the same query every second.
         """
+        registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         self._require(request.service)
@@ -231,14 +233,16 @@ class Diagnostics:
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows
-        before = self._matched[1] if self._matched[0] == query else {}
+        before = self._matches.copy() if self._query == query else {}
         known: dict[str, tuple[Revision | None, bool]] = {}
         async for name in cooperatively(names):
             revision = catalog.service_revision(name)
             known[name] = before.get(name, (None, False))
             if known[name][0] != revision:
                 known[name] = revision, bool(await select_rows(name, query))
-        self._matched = query, known
+        self._query = query
+        self._matches.clear()
+        self._matches.update(known)
         return [name for name in names if known[name][1]]
 
     def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:

@@ -122,6 +122,11 @@ class FilteredView(ReadView):
         across = self.across_sites()
         self._whole.on_site_change(lambda names: listener(list(filter(across._shows, names))))
 
+    def on_removal(
+        self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
+    ) -> None:
+        self._whole.on_removal(table, lambda name: self._shows(name) and forget(name))
+
     def _shows(self, name: ServiceName) -> bool:
         return self.catalog.shows(name)
 

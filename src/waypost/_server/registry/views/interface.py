@@ -273,6 +273,16 @@ class ReadView(ABC):
     def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
         """Register a listener for the names of services that may have changed at any site."""
 
+    @abstractmethod
+    def on_removal(
+        self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
+    ) -> None:
+        """Call ``forget`` whenever a service in ``table`` loses its last instance.
+
+        Use this method for a cache that lasts as long as the node. A cache that only requests prune
+        keeps its entries if no further request arrives.
+        """
+
     # Helpers that use only the abstract members above
 
     async def resolve(self, request: Resolve) -> Resolution:

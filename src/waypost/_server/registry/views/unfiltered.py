@@ -201,6 +201,19 @@ class LocalView(ReadView):
         if self._sites is not None:
             self._sites.on_change.append(listener)
 
+    def on_removal(
+        self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
+    ) -> None:
+        def changed(names: Collection[ServiceName]) -> None:
+            for name in names if table else ():
+                if name in table and self.catalog.service(name) is None:
+                    forget(name)
+
+        if self._sites is None:
+            self._node.observers.on_services_changed.append(changed)
+        else:
+            self.on_site_change(changed)
+
     def _require_sites(self) -> Sites:
         if self._sites is None:
             raise Invalid(

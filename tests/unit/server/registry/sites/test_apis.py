@@ -219,14 +219,12 @@ async def test_unused_indexes_of_remote_services_are_freed(
 ) -> None:
     monkeypatch.setattr(spill_over, "UNUSED_S", 0)
     a, b, _ = await network.pair()
-    counts = set[int]()
-    for number in range(3):
-        await b.register(f"job-{number}", "only", host="127.0.0.1")
-        await wait_for_hosts(a, f"/v1/health/service/job-{number}", "1")
-        counts.add(sizes(a)["ConsulState.timed_indexes"])
+    path = "ConsulState.timed_indexes"
+    before = sizes(a)[path]
+    await b.register("job", "only", host="127.0.0.1")
+    await wait_for_hosts(a, "/v1/health/service/job", "1")
 
-    assert len(counts) == 1
-    assert counts != {0}
+    await wait_until(lambda: sizes(a)[path] == before > 0, "the index has been freed")
 
 
 async def test_consul_index_is_equal_at_nodes_with_different_copies(
