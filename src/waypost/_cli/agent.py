@@ -98,7 +98,7 @@ def _networks(text: str) -> tuple[Network, ...]:
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Save the registrations and the cache here, so that they survive a restart.",
+    help="Save the agent's id, registrations and cache here, so that they survive a restart.",
 )
 @click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
 def agent(server: str, verbose: int, **options: Any) -> int:
@@ -106,14 +106,14 @@ def agent(server: str, verbose: int, **options: Any) -> int:
 
     The agent serves the Consul API and DNS, runs this machine's health checks, and reports that
     the machine is alive. If the output is not a terminal, the agent prints one line of JSON when
-    it is ready.
+    it is ready. Stopping the agent does not remove its machine, but 'waypost leave' does.
 
     \b
         waypost allow web-1 --agent web-1     (as an admin)
         WAYPOST=... waypost agent             (on the machine web-1)
 
     \b
-    Exit codes: 0 stopped, 4 token rejected, 64 usage error, 65 corrupt data,
+    Exit codes: 0 stopped or left, 4 token rejected, 64 usage error, 65 corrupt data,
     71 cannot listen on the address.
     """
     config = AgentConfig(registry=parse_connection_string(server), **options)

@@ -1,7 +1,7 @@
 """The exit codes of the commands, so that scripts do not need to parse messages.
 
     0    Success.
-    1    The service, instance or rollout does not exist.
+    1    The service, instance, rollout or machine does not exist.
     2    The service exists but has no usable instance.
     3    The registry is unreachable or unavailable, and no result is cached.
     4    The registry rejected the request, and a retry would fail too.
@@ -29,6 +29,7 @@ from waypost.errors import (
     Unauthenticated,
     Unavailable,
     UnknownInstance,
+    UnknownNode,
     UnknownRollout,
     UnknownService,
     WaypostError,
@@ -53,7 +54,7 @@ PIPE_CLOSED: Final = 141
 def exit_code_of(error: WaypostError) -> int:
     """Return the exit code for an error."""
     match error:
-        case UnknownService() | UnknownInstance() | UnknownRollout():
+        case UnknownService() | UnknownInstance() | UnknownRollout() | UnknownNode():
             return UNKNOWN
         case NoInstance():
             return NONE_HEALTHY

@@ -25,6 +25,8 @@ from waypost.errors import WaypostError, did_you_mean
 COMMANDS: Final = {
     "serve": "waypost._cli.serve.command:serve",
     "agent": "waypost._cli.agent:agent",
+    "leave": "waypost._cli.leave:leave",
+    "force-leave": "waypost._cli.leave:force_leave",
     "register": "waypost._cli.register.command:register",
     "resolve": "waypost._cli.resolve:resolve",
     "services": "waypost._cli.services:services",

@@ -225,6 +225,12 @@ class ClientCore:
         """Control a service's rollout, and return its status."""
         return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
 
+    @on_client_loop
+    async def remove_machine(self, name: str) -> None:
+        """Remove the machine of a dead agent, together with its services."""
+        report = wire.AgentReport(name, "", is_leaving=True)
+        await self.requests.send(wire.AGENT_REPORT, lambda: report)
+
     async def close(self, drain: float | None = None) -> None:
         """Deregister this client's instances and disconnect.
 

@@ -385,6 +385,19 @@ class DropNode(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
     node: NodeName
 
 
+class RemoveMachine(msgspec.Struct, frozen=True, array_like=True, tag=70, gc=False):
+    """Deregister an agent's node, and the instances on it that have no session.
+
+    The command returns the number of instances that remain. It must be repeated until that is 0.
+    """
+
+    node: NodeName
+    revision: int = -1
+    """The revision that the agent's session must still have, or -1 for no condition."""
+    host: str = ""
+    """If set, only the instances at this host are deregistered, and the node stays."""
+
+
 class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
     """Deregister an instance because its check has been critical since ``since_ms``.
 
@@ -674,6 +687,7 @@ Command = (
     | RegisterChecked
     | CheckCommand
     | ReapCheck
+    | RemoveMachine
     | KeyCommand
     | Transact
     | IdentityCommand

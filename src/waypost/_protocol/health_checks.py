@@ -188,7 +188,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The probe definition that an external program uses to run a ``manual`` check.
 
     The format depends on the API that registered the check. The registry stores the value without
-    interpreting it.
+    interpreting it. An agent's session uses the field to record its holder.
     """
     registered_from: str = ""
     """The host that registered this check, or "" if unknown.

@@ -289,6 +289,14 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """True if an expired session must stay expired, because the catalog lacks a failed probe."""
     has_lost_checks: bool = False
     """True if the agent has long been unable to list its checks or to send their results."""
+    key: bytes = b""
+    """The secret that the agent stores, from which its id follows."""
+    run: str = ""
+    """A random value that differs for each process of the agent."""
+    accepted_by: str = ""
+    """The id of the latest registry that has accepted a report from this process."""
+    is_leaving: bool = False
+    """True to remove the machine instead, which is forced if there is no ``run``."""
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):

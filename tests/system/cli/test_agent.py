@@ -19,6 +19,22 @@ def test_agent_serves_under_the_host_name_until_stopped(cli: Cli) -> None:
     assert "WARNING" not in result.err
 
 
+def test_leave_stops_the_agent_and_force_leave_removes_a_dead_one(cli: Cli) -> None:
+    with cli.serve() as node:
+        with cli.start("agent", "--name", "m1", *FREE_API_PORTS, server=node.address) as agent:
+            port = agent.read_json()["http"].rpartition(":")[2]
+            assert cli.spawn("leave", "--http-port", port, server=node.address).code == 0
+            assert agent.wait().code == 0
+        assert cli.spawn("leave", "--http-port", port, server=node.address).code == 3
+        with cli.start("agent", "--name", "m2", *FREE_API_PORTS, server=node.address) as agent:
+            agent.read_json()
+            agent.stop()
+
+        results = [cli.spawn("force-leave", m, server=node.address) for m in ("m1", "m2", "m2")]
+
+    assert [each.code for each in results] == [1, 0, 1]
+
+
 def test_busy_port_names_its_holder(cli: Cli) -> None:
     with cli.serve() as node:
         port = node.http.rpartition(":")[2]

@@ -35,6 +35,7 @@ STRUCTS = {
 INTERNAL = {
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
+    commands.RemoveMachine,
     *(commands.ReapCheck, commands.ReportSilence, commands.ReportRefusal, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     commands.MarkRestored,

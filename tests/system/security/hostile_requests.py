@@ -172,6 +172,8 @@ _CONSUL = {
     "PUT /v1/agent/service/deregister/{rest}": _PLAIN * 2,
     "PUT /v1/agent/service/maintenance/{rest}": _queries("enable=true", "enable=false"),
     "PUT /v1/agent/maintenance": _queries("enable=true"),
+    "PUT /v1/agent/leave": _PLAIN,
+    "PUT /v1/agent/force-leave/{rest}": _queries("", "prune", rest=NODE),
     "PUT /v1/agent/check/register": _bodies(
         _TTL, _TTL | {"ServiceID": ID}, _TTL | {"ServiceID": ID, "CheckID": "_node_maintenance"}
     ),
@@ -427,6 +429,7 @@ NATIVE: dict[int, list[object]] = {
     wire.AGENT_REPORT: [
         *(wire.AgentReport(name, HOST, has_lost_checks=True) for name in (NODE, "odd", "odd")),
         wire.AgentReport(f"odd{TEXT}", TEXT),
+        *(wire.AgentReport(name, HOST, is_leaving=True) for name in (NODE, "odd")),
     ],
     wire.AGENT_RESULTS: [
         wire.AgentResults(wire.AgentReport(name, HOST), _RESULTS * count)
@@ -490,6 +493,7 @@ DNS: dict[type, list[str]] = {
 DENIED = {
     *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
     "GET /api/v1/cluster",
+    "PUT /v1/agent/force-leave/{rest}",
     *("PUT /v1/agent/maintenance", "PUT /v1/event/fire/{rest}"),
     *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
     *("POST /v1/acl/logout", "GET /v1/acl/token/self"),

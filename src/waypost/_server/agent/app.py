@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import logging
+import secrets
 import time
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +25,7 @@ from waypost._server.agent.session import AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
+from waypost._server.pki.private_files import create_private
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
@@ -32,6 +35,7 @@ from waypost.errors import Denied, Invalid, Unauthenticated
 
 log = logging.getLogger("waypost.agent")
 
+KEY_FILE: Final = "agent-id"
 REFRESH_S: Final = 1.0
 """How often the agent reads the default token again, and closes stalled connections."""
 
@@ -69,6 +73,7 @@ class Agent:
         self.session = AgentSession(
             config.registry,
             config.name,
+            _load_key(config.data_dir),
             config.advertise,
             self._journal,
             lambda: self._default_token,
@@ -123,10 +128,11 @@ class Agent:
             raise session.refusal
 
     async def run_until(self, stopping: asyncio.Event) -> None:
-        """Wait for an event, or raise the error of a background task that has failed."""
-        waiting = asyncio.ensure_future(stopping.wait())
-        done, _ = await asyncio.wait([waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
-        waiting.cancel()
+        """Wait for an event or until the machine has left, or raise a background task's error."""
+        waiting = [asyncio.create_task(each.wait()) for each in (stopping, self.session.has_left)]
+        done, _ = await asyncio.wait([*waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
+        for waiter in waiting:
+            waiter.cancel()
         for task in done:
             task.result()
 
@@ -138,6 +144,14 @@ class Agent:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._lookups.stop()
+        if self.session.is_leaving:
+            self._journal.clear()
+            try:
+                await self._journal.save()
+            except OSError as error:
+                log.error(
+                    "The agent cannot forget its services (%s). Delete its --data-dir.", error
+                )
 
     async def _refresh_entry(self, entry: Entry) -> None:
         await (self._dns if entry.owner == DNS_OWNER else self._consul).refresh(entry)
@@ -149,6 +163,20 @@ class Agent:
             # Keep the old token while its file is being replaced.
             with contextlib.suppress(OSError, Invalid, Unauthenticated):
                 self._default_token = _read_token(self._config.default_token_file)
+
+
+def _load_key(data_dir: Path | None) -> bytes:
+    """Return the secret from which the agent's id follows, and store it at the first start."""
+    content = secrets.token_hex(16).encode()
+    if data_dir is not None:
+        file = data_dir / KEY_FILE
+        try:
+            if not file.exists():
+                create_private(file, content)
+            content = file.read_bytes().strip() or content
+        except OSError as error:
+            log.error("The agent cannot store its id (%s). Repair its --data-dir.", error)
+    return sha256(content).digest()
 
 
 def _read_token(file: Path | None) -> str:

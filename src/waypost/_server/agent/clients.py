@@ -24,8 +24,8 @@ from waypost._server.transport.allowed_addresses import ANYWHERE, Network
 from waypost.errors import Denied
 
 _TOKEN: Final = re.compile(r"[!-~]*")
-_NEEDS_OWN_TOKEN: Final = ("/v1/acl/",)
-"""The routes that would return the default token, or end it for the whole machine."""
+_NEEDS_OWN_TOKEN: Final = ("/v1/acl/", "/v1/agent/leave", "/v1/agent/force-leave")
+"""The routes that would reveal or end the default token, or remove a whole machine."""
 
 
 class ClientPolicy:

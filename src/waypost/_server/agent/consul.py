@@ -53,6 +53,8 @@ RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
 POLL_S: Final = 1.0
 """The same delay for a blocking query that the cache can serve, which may wait for minutes."""
+LEAVE_S: Final = 15.0
+"""How long a request to leave waits, which is enough for a failover and an election."""
 BLOCKING_MAX: Final = 8_192
 """The number of blocking queries in progress. Each holds a connection to the node."""
 REQUESTS_MAX: Final = 2_048
@@ -188,6 +190,12 @@ class ConsulProxy:
             if path == "/v1/acl/logout" and response.body.strip() == b"true":
                 stored = self._lookups.cache
                 stored.revoke(stored.owned_by(self._key_of(request)[0]))
+            if (
+                path == "/v1/agent/leave"
+                and response.status_code == 200
+                and request.method == "PUT"
+            ):
+                await self._leave()
             return response
         # A blocking query holds a connection to the node, so end it when the client leaves.
         task = asyncio.ensure_future(self._read(path, request, query))
@@ -362,7 +370,7 @@ class ConsulProxy:
         """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
         session = self._session
         waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
-        return waited_s < HOLD_S and session.refusal is None
+        return waited_s < HOLD_S and session.refusal is None and not session.is_leaving
 
     # Writes
 
@@ -399,7 +407,8 @@ class ConsulProxy:
             await session.wait_for_change(RETRY_S)
         failure = session.problem or failure
         # A refusal that is no revocation may come from a node that lags or from an old backup.
-        if entry is None or session.is_revoked or isinstance(session.refusal, Invalid | Rejected):
+        is_refused = session.is_revoked or isinstance(session.refusal, Invalid | Rejected)
+        if entry is None or is_refused or session.is_leaving:
             raise _unreachable(failure)
         validate_checks(entry)
         self._journal.require_room(entry)
@@ -410,6 +419,15 @@ class ConsulProxy:
         """Return True if a removal failed because another token's registration is still pending."""
         is_unknown = entry.is_removal and response.status_code == 404
         return is_unknown and self._journal.awaits_subject_of(entry)
+
+    async def _leave(self) -> None:
+        """Remove the machine, after a node has confirmed the client's permission."""
+        self._session.leave()
+        try:
+            async with asyncio.timeout(LEAVE_S):
+                await self._session.has_left.wait()
+        except TimeoutError:
+            raise _unreachable("The agent will leave as soon as the registry responds.") from None
 
     async def _record(self, entry: Entry, *, is_applied: bool) -> None:
         self._journal.add(entry)

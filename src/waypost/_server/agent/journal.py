@@ -292,6 +292,11 @@ class Journal:
             self._sizes.add(entry.account, -entry.size)
             self._is_saved &= entry.kind == "status"
 
+    def clear(self) -> None:
+        """Forget all requests, because the machine has left."""
+        for entry in list(self._entries.values()):
+            self.drop(entry)
+
     def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
         """Return True if ``pending`` has an entry with a token, or by default with any token."""
         tokens = self._pending if token is None else (token,)

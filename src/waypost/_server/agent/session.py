@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import secrets
 import time
 from collections.abc import Callable
 from typing import Final
@@ -70,7 +71,10 @@ CATCH_UP_S: Final = 2.0
 """How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
 RECONCILED_PER_S: Final = 50_000
 """The limit on journal entries that are compared with listings, which takes a tenth of a core."""
+LAST_WRITES_S: Final = 5.0
+"""How long a leaving agent waits for writes. A commit is faster, but a transaction can block."""
 _CATCHING_UP: Final = "The agent is sending its registrations to the registry."
+_LEAVING: Final = "The agent is leaving."
 
 
 def _unless_expired(error: WaypostError | None) -> WaypostError | None:
@@ -85,6 +89,7 @@ class AgentSession:
         self,
         registry: ConnectionString,
         name: str,
+        key: bytes,
         advertise: str,
         journal: Journal,
         default_token: Callable[[], str],
@@ -102,6 +107,12 @@ class AgentSession:
         self.changes = b""
         """The node's latest summary of changes (see ``change_counters``)."""
         self.default_token = default_token
+        self.is_leaving = False
+        self.has_left = asyncio.Event()
+        self._key, self._run, self._accepted_by = key, secrets.token_hex(8), ""
+        self._leaves_s = math.inf
+        self._writes = 0
+        """The number of forwarded writes in progress."""
         self._why = "The agent has not reached the registry yet."
         self._lost_s = time.monotonic()
         self._registry = registry
@@ -183,8 +194,22 @@ class AgentSession:
         """Send a request to the current node. See ``Tunnels.send`` for the errors."""
         if self.tunnels is None:
             raise NotSent(self._why)
-        token = request.token or self.default_token()
-        return await self.tunnels.send(request, token, self.accounts.of(request))
+        is_write = request.method != "GET"
+        if is_write and self.is_leaving:
+            raise NotSent(_LEAVING)
+        self._writes += is_write
+        try:
+            token = request.token or self.default_token()
+            return await self.tunnels.send(request, token, self.accounts.of(request))
+        finally:
+            self._writes -= is_write
+
+    def leave(self) -> None:
+        """Refuse further writes, and remove the machine as soon as the registry responds."""
+        self.is_leaving, self._is_open = True, False
+        self._leaves_s = min(self._leaves_s, time.monotonic() + LAST_WRITES_S)
+        self._lose_sync(_LEAVING)
+        self.report_soon()
 
     def is_current_for(self, request: Request) -> bool:
         """Return True if the session is open and no earlier request with this token is pending."""
@@ -275,7 +300,7 @@ class AgentSession:
 
     async def _keep_reporting(self) -> None:
         logged = self._why  # It is normal that the first connection takes a moment.
-        while True:
+        while not self.has_left.is_set():
             self._is_report_due.clear()
             next_s = time.monotonic() + REPORT_S
             if why := await self._try_report():
@@ -321,7 +346,9 @@ class AgentSession:
         return why
 
     def _sender(self) -> wire.AgentReport:
-        return wire.AgentReport(self.name, self.address)
+        return wire.AgentReport(
+            self.name, self.address, key=self._key, run=self._run, accepted_by=self._accepted_by
+        )
 
     async def _report(self, connection: Connection) -> None:
         mark, now_s = self._journal.mark(), time.monotonic()
@@ -333,12 +360,19 @@ class AgentSession:
             is_first=self._state is None,
             has_unsent_failures=now_s < self._returns_s and self._checks.has_unsent_failures,
             has_lost_checks=failing_s > LOST_CHECKS_S,
+            # A registration that followed the removal would stay, with no session to expire.
+            is_leaving=self.is_leaving and (not self._writes or now_s >= self._leaves_s),
         )
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
+        if report.is_leaving:
+            log.info("The machine %s has left.", self.name)
+            self.has_left.set()
+            return
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
         self._state, self._state_mark, self.refusal = wire.decode_agent_state(body), mark, None
-        self.changes, self._is_open = self._state.changes, True
+        self.changes, self._is_open = self._state.changes, not self.is_leaving
+        self._accepted_by = connection.welcome.cluster
         self._is_state_new.set()
 
     # Checks

@@ -25,6 +25,7 @@ from waypost._protocol.health_checks import (
     agent_session,
     cut_output,
     is_agent_session,
+    is_live_agent,
     is_paused_agent,
 )
 from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
@@ -34,7 +35,7 @@ from waypost._server.catalog.tables.checks import CheckedInstance, States, find_
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of, unknown_service
-from waypost.errors import Invalid, UnknownCheck, UnknownInstance
+from waypost.errors import Invalid, Rejected, UnknownCheck, UnknownInstance
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
@@ -65,6 +66,12 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             f"Cannot add a check. The {_describe_owner(command)} has {len(states)} checks (limit "
             f"{CHECKS_PER_OWNER_MAX}), and the registry has {checks.count} (limit {CHECKS_MAX}). "
             "Remove some checks first.",
+        )
+    if before is not None and _is_of_another_agent(before, command.check):
+        return Refused(
+            Rejected.code,
+            f"Another agent already has the name {command.node!r}. Give each machine its own host "
+            "name or --name.",
         )
     if command.status:
         status, output = command.status, cut_output(command.output)
@@ -279,6 +286,19 @@ def _owner(
             "instance before its checks.",
         )
     return record
+
+
+def _is_of_another_agent(state: CheckState, check: Check) -> bool:
+    """Return True if ``check`` would replace the live session of an agent at another address."""
+    before = state.check
+    return (
+        is_agent_session(state)
+        and is_live_agent(state)
+        and bool(before.external and check.external)
+        and check.kind == "ttl"
+        and before.external != check.external
+        and before.registered_from != check.registered_from
+    )
 
 
 def _has_dead_agent(node_checks: States) -> bool:

@@ -13,19 +13,29 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol.commands import CloseLockSession, DropNode, Outcome, PutNode, Refused
-from waypost._protocol.health_checks import NodeName
+from waypost._protocol.commands import (
+    CloseLockSession,
+    DropNode,
+    Outcome,
+    PutNode,
+    Refused,
+    RemoveMachine,
+)
+from waypost._protocol.health_checks import NodeEntry, NodeName, agent_session
 from waypost._server.catalog.checks import node_changed, set_node_checks
+from waypost._server.catalog.instances import remove
 from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import NODE
-from waypost.errors import Invalid, UnknownNode
+from waypost.errors import Invalid, Unavailable, UnknownNode
 
 NODES_MAX: Final = 100_000
 """The maximum number of registered nodes.
 
 The limit bounds memory use and the size of snapshots.
 """
+REMOVED_AT_ONCE: Final = 256
+"""The maximum number of instances that one ``RemoveMachine`` deregisters, which keeps it short."""
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:
@@ -39,8 +49,7 @@ def put_node(catalog: Catalog, command: PutNode) -> Outcome:
             f"The limit of {NODES_MAX} registered nodes has been reached. Deregister unused nodes.",
         )
     if before is None or structs.replace(entry, revision=before.revision) != before:
-        entries[entry.name] = structs.replace(entry, revision=catalog.revision)
-        _entry_changed(catalog, entry.name)
+        _set_entry(catalog, entry.name, structs.replace(entry, revision=catalog.revision))
     return 0
 
 
@@ -59,15 +68,39 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
     if name in catalog.checks.nodes:
         set_node_checks(catalog, name, ())
     catalog.owners.release((NODE, name))
-    if entries.pop(name, None) is not None:
-        _entry_changed(catalog, name)
+    if name in entries:
+        _set_entry(catalog, name, None)
         for lock_session in catalog.lock_sessions.all():
             if lock_session.node == name:
                 close_lock_session(catalog, CloseLockSession(lock_session.id))
     return 0
 
 
-def _entry_changed(catalog: Catalog, name: NodeName) -> None:
+def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
+    """Remove the instances that depend on an agent, and with the last of them the node."""
+    name = command.node
+    session = agent_session(catalog.checks.of_node(name))
+    if command.revision >= 0 and (session is None or session.revision != command.revision):
+        return Refused(Unavailable.code, f"The agent of {name!r} has changed meanwhile. Try again.")
+    # An instance with a session is kept alive by its provider, and not by the agent.
+    records = [
+        record
+        for record in map(catalog.services.record, catalog.nodes.on(name))
+        if not record.session and command.host in ("", record.instance.host)
+    ]
+    for record in records[:REMOVED_AT_ONCE]:
+        service = catalog.services.by_name[record.instance.service]
+        remove(catalog, service, record, f"machine {name!r} is gone")
+    remaining = max(0, len(records) - REMOVED_AT_ONCE)
+    if not (remaining or command.host):
+        drop_node(catalog, DropNode(name))
+    elif records and (entry := catalog.nodes.entries.get(name)):
+        # If the agent returns now, the new revision makes it repeat its registrations.
+        _set_entry(catalog, name, structs.replace(entry, revision=catalog.revision))
+    return remaining
+
+
+def _set_entry(catalog: Catalog, name: NodeName, entry: NodeEntry | None) -> None:
     catalog.nodes.revision = catalog.revision
-    catalog.nodes.note_name(name)
+    catalog.nodes.set_entry(name, entry)
     node_changed(catalog, name)

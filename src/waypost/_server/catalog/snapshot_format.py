@@ -786,8 +786,7 @@ class _Loader:
                     checks.put_of_node(node, states)
             case _Nodes():
                 for entry in payload.rows:
-                    nodes.entries[entry.name] = entry
-                    nodes.note_name(entry.name)
+                    nodes.set_entry(entry.name, entry)
             case _CheckRevisions():
                 checks.revisions.update(payload.rows)
             case _Arrivals():

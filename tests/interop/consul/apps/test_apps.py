@@ -1,6 +1,7 @@
 """Run unmodified applications on three machines with agents, against a secured cluster."""
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from tests.interop.consul.apps import lost_node, nomad, nomad_logins, opentofu, 
 from tests.support.downloads import from_conda
 from tests.support.namespaces import run_in_namespace
 from tests.support.paths import ROOT
+from tests.support.processes import FREE_API_PORTS, Cli
 
 # Each test starts a dozen processes, so the tests of this module run one at a time.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("consul-apps")]
@@ -80,3 +82,27 @@ def test_ttl_checks_outlast_the_failover_of_their_agent(tmp_path: Path) -> None:
 @pytest.mark.parametrize("grants", [each.GRANTS for each in (nomad, opentofu, rabbitmq, vault)])
 def test_documented_grants_are_the_tested_ones(grants: str) -> None:
     assert f"`{grants}`" in (ROOT / "docs/how-to/agent.md").read_text()
+
+
+def test_consul_command_makes_machines_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require(monkeypatch, "consul")
+    cli = Cli(tmp_path)
+
+    def consul(command: str, address: str, *arguments: str) -> str:
+        words = ["consul", command, f"-http-addr={address}", *arguments]
+        return subprocess.run(words, capture_output=True, text=True, check=True, timeout=60).stdout
+
+    with cli.serve() as node:
+        with cli.start("agent", "--name", "dead", *FREE_API_PORTS, server=node.address) as agent:
+            agent.read_json()
+        with cli.start("agent", "--name", "live", *FREE_API_PORTS, server=node.address) as agent:
+            address = agent.read_json()["http"]
+            assert {"dead", "live"} <= set(consul("members", address).split())
+
+            consul("force-leave", address, "-prune", "dead")
+            assert "Graceful leave complete" in consul("leave", address)
+
+            assert agent.wait().code == 0
+        assert {"dead", "live"}.isdisjoint(consul("members", node.http).split())

@@ -14,7 +14,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.agent import checks
 from waypost._server.api.dns.message import Question, read_query
-from waypost._server.features.checks import agent_sessions as agents
+from waypost._server.features.checks import machines
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
@@ -97,7 +97,7 @@ async def test_script_check_is_refused(server: LocalServer) -> None:
 async def test_silent_machine_loses_its_services_and_locks(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agents, "SESSION_TTL_MS", 2_000)
+    monkeypatch.setattr(machines, "SESSION_TTL_MS", 2_000)
     node = server.native_address
     async with relay_to(node) as relay, running(relay.address) as agent:
         await agent.register("web")
@@ -124,8 +124,8 @@ async def test_silent_machine_loses_its_services_and_locks(
 async def test_dead_machine_is_removed_eventually(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agents, "SESSION_TTL_MS", 1_000)
-    monkeypatch.setattr(agents, "REMOVE_AFTER_MS", 1_000)
+    monkeypatch.setattr(machines, "SESSION_TTL_MS", 1_000)
+    monkeypatch.setattr(machines, "REMOVE_AFTER_MS", 1_000)
     async with running(server.native_address) as agent:
         await agent.register("web")
 

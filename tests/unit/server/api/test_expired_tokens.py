@@ -95,7 +95,7 @@ async def test_single_provider_of_each_api_outlives_its_token(
 ) -> None:
     # The providers fall silent together, which would also pause their eviction.
     monkeypatch.setattr("waypost._server.registry.sessions.eviction_pause.TOGETHER_MIN", 100)
-    monkeypatch.setattr("waypost._server.features.checks.agent_sessions.SESSION_TTL_MS", 2_000)
+    monkeypatch.setattr("waypost._server.features.checks.machines.SESSION_TTL_MS", 2_000)
     token, catalog = await allow(node, "ci"), node.node.catalog
     put = partial(node.request, method="PUT", headers=bearer(token))
     post = partial(put, method="POST")

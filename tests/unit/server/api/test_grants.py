@@ -167,6 +167,8 @@ CONSUL: dict[str, Sequence[Attempt]] = {
         Attempt("change", "agent/service/maintenance/o-1?enable=true")
     ],
     "PUT agent/maintenance": [Attempt("change", "agent/maintenance?enable=true")],
+    # These need an agent. See agent/test_machine_id.py.
+    **{operation: [] for operation in ("PUT agent/leave", "PUT agent/force-leave/{rest}")},
     "PUT agent/check/register": [
         Attempt("change", "agent/check/register", {"Name": "x", "TTL": "1s", "ServiceID": "o-1"}),
         Attempt("change", "agent/check/register", {"Name": "x", "TTL": "1s"}),

@@ -82,6 +82,7 @@ async def test_every_route_is_measured(server: LocalServer) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
     lines.append("POST /api/v1/session")  # It needs a secured registry, and reads one identity.
     lines += ["POST /v1/acl/login", "POST /v1/acl/logout", "GET /v1/acl/token/self"]  # So do these.
+    lines += ["PUT /v1/agent/leave", "PUT /v1/agent/force-leave/m1"]  # These need an agent.
     request = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
     apis = {

@@ -24,11 +24,12 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.identities import Grants
-from waypost._protocol.wire import Resolve
+from waypost._protocol.wire import AgentReport, Resolve
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.features.checks.machines import Machines
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry, write_for
@@ -398,6 +399,19 @@ def test_subjects_share_their_rules_part_of_the_reserve() -> None:
     Reserve(lambda size: size < 115_000).reject_others(replica)  # Twice four and a half writes
 
     assert [call.args[0] for call in owner.failed.call_args_list] == [2, 4]
+
+
+async def test_full_disk_lets_a_restarted_agent_resume_its_session() -> None:
+    harness = DiskNode(SimDisk())
+    await harness.open()
+    machines = Machines(harness.registry)
+    await machines.join(AgentReport("m1", "127.0.0.1", key=b"old", run="old"))
+    await fill_disk(harness)
+
+    assert await machines.join(AgentReport("m1", "127.0.0.1", key=b"new", run="new"))
+    with pytest.raises(ReadOnly):
+        await machines.join(AgentReport("m2", "127.0.0.2"))
+    await harness.node.stop()
 
 
 async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:

@@ -48,8 +48,6 @@ _REASONS: Final = {
     "agent/metrics": "See /metrics for Waypost's metrics.",
     "agent/monitor": "Waypost writes its log to standard error.",
     "agent/join": "Start the node with --join to add it to a cluster.",
-    "agent/force-leave": "Use 'waypost cluster remove' to remove a node.",
-    "agent/leave": "Send SIGTERM to stop a node, and use 'waypost cluster remove' to remove it.",
     "agent/reload": "Waypost has no configuration to reload.",
     "catalog/connect": "Waypost has no service mesh.",
     "catalog/gateway-services": "Waypost has no gateways.",

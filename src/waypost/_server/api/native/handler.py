@@ -382,7 +382,8 @@ class RequestHandler:
         agents = self._features.agents
         if kind == wire.AGENT_REPORT:
             report = _bounded(wire.decode_agent_report(body))
-            self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), is_urgent=True)
+            work = agents.machines.leave if report.is_leaving else agents.report
+            self._respond_later(frame_id, wire.PIECE, partial(work, report), is_urgent=True)
         elif kind == wire.AGENT_RESULTS:
             batch = _bounded(wire.decode_agent_results(body))
             self._respond_later(frame_id, wire.PIECE, lambda: agents.store(batch), len(body))

@@ -38,7 +38,7 @@ class NodeTable:
     Every node in ``arrivals`` is in ``_on``.
     """
 
-    __slots__ = ("_capitalised", "_on", "arrivals", "entries", "revision")
+    __slots__ = ("_by_id", "_capitalised", "_on", "arrivals", "entries", "revision")
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
@@ -46,9 +46,29 @@ class NodeTable:
         """The revision of the latest change to any node entry, including removals."""
         self.arrivals: dict[NodeName, Arrivals] = {}
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
+        self._by_id: dict[str, set[NodeName]] = {}
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
         """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
         """
+
+    def set_entry(self, name: NodeName, entry: NodeEntry | None) -> None:
+        """Store a node's entry, or remove it if ``entry`` is None."""
+        before = self.entries.get(name)
+        if before is not None and (names := self._by_id.get(before.id)):
+            names.discard(name)
+            if not names:
+                del self._by_id[before.id]
+        if entry is None:
+            del self.entries[name]
+        else:
+            self.entries[name] = entry
+            if entry.id:
+                self._by_id.setdefault(entry.id, set()).add(name)
+        self.note_name(name)
+
+    def with_node_id(self, node_id: str) -> list[NodeName]:
+        """Return the names of the entries that have an id."""
+        return sorted(self._by_id.get(node_id, ()))
 
     def on(self, name: NodeName) -> list[InstanceKey]:
         """Return the instances on a node, sorted by service and instance id."""

@@ -3,7 +3,7 @@
 A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
 nothing to the log. When it expires, the machine's instances become critical and its lock sessions
 end, as for any other node check. If many agents are silent, the instances only become suspect (see
-``ttl_checks``).
+``ttl_checks``). ``machines`` decides which agent may have a session.
 
 A report, which renews the session, costs the same whatever runs on the machine, and uses none of
 the limits that results, listings and DNS queries count toward.
@@ -21,9 +21,7 @@ from waypost._protocol.commands import (
     AddCredential,
     Command,
     DropTrustRule,
-    PutCheck,
     PutIdentity,
-    PutNode,
     PutTrustRule,
     ReportCheck,
     RevokeIdentity,
@@ -31,36 +29,30 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import (
     ALIVE,
-    SESSION_TTL_MS,
-    Check,
     CheckState,
     NodeEntry,
     NodeName,
     abbreviated,
     agent_of,
-    agent_session,
     cut_output,
     is_live_agent,
     validate_node,
 )
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.ownership import NODE
+from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require_request
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
-from waypost.errors import Rejected, Unavailable
+from waypost.errors import Unavailable
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import ITEMS_MAX
 
-REMOVE_AFTER_MS: Final = 72 * 3_600_000
-"""How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
 PROBED_BYTES_MAX: Final = 4 << 20
 """The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame."""
 RUN_AGENT: Final = "run the agent of"
-_ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
 _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
 _VERSION_BYTES: Final = 8
@@ -97,6 +89,7 @@ class AgentOperations:
         self._registry = registry
         self._node = registry.node
         self._checks = checks
+        self.machines = Machines(registry)
         self._changes = bytearray()
         """The summary of changes. It slows writes, so it is empty until an agent reports."""
 
@@ -131,14 +124,10 @@ class AgentOperations:
             await node.barrier()
         require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
         validate_node(NodeEntry(report.name, report.address))
-        session = self._require_free_name(report)
-        if report.has_unsent_failures and not is_live_agent(session):
+        if report.has_unsent_failures and not is_live_agent(self.machines.session_of(report.name)):
             # A machine that returns must not show its old results as current.
             raise Unavailable("The agent is sending the results of its checks to the registry.")
-        entry = node.catalog.nodes.entries.get(report.name)
-        if session is None or entry is None or entry.address != report.address:
-            await self._open_session(report, entry or NodeEntry(report.name))
-        else:
+        if not await self.machines.join(report):
             await self._renew_session(report.name)
         if report.has_lost_checks:
             await self._fail(_probed(report.name, await self._states(report.name)), _LOST_OUTPUT)
@@ -153,38 +142,9 @@ class AgentOperations:
         # Reviving a session is a write, and the results may have used up the agent's write rate.
         before = PRINCIPAL.set(None)
         try:
-            await self._checks.report("", "", ALIVE, "passing", _ALIVE_OUTPUT, node=name)
+            await self._checks.report("", "", ALIVE, "passing", ALIVE_OUTPUT, node=name)
         finally:
             PRINCIPAL.reset(before)
-
-    def _require_free_name(self, report: wire.AgentReport) -> CheckState | None:
-        """Return the agent's session, or None if it has none. Reject the name of a live agent."""
-        session = agent_session(self._node.catalog.checks.of_node(report.name))
-        if session is None or session.check.registered_from == report.address:
-            return session
-        if is_live_agent(session) and session.check.registered_from:
-            raise Rejected(
-                f"The agent at {session.check.registered_from} already has the name "
-                f"{report.name!r}. Give each machine its own host name, or pass --name."
-            )
-        return None
-
-    async def _open_session(self, report: wire.AgentReport, entry: NodeEntry) -> None:
-        check = Check(
-            ALIVE,
-            "Serf Health Status",
-            ttl_ms=SESSION_TTL_MS,
-            deregister_after_ms=REMOVE_AFTER_MS,
-            registered_from=report.address,
-        )
-        done = await self._registry.write(
-            [
-                PutNode(msgspec.structs.replace(entry, address=report.address, revision=0)),
-                PutCheck("", "", report.name, check, "passing", _ALIVE_OUTPUT),
-            ]
-        )
-        for outcome in done.outcomes:
-            unwrap(outcome)
 
     async def store(self, batch: wire.AgentResults) -> None:
         """Commit the results of the checks that run on this agent, and ignore all others.
@@ -192,7 +152,7 @@ class AgentOperations:
         The agent has no grant for the services, so the registry writes the results itself.
         """
         require_request(wire.AGENT_RESULTS, RUN_AGENT, batch.sender.name)
-        self._require_free_name(batch.sender)
+        self.machines.require_free_name(batch.sender)
         commands: list[Command] = [
             msgspec.structs.replace(result, output=cut_output(result.output))
             for result in batch.results

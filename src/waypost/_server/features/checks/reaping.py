@@ -4,13 +4,10 @@ Nothing is deregistered while many providers are silent together (see ``eviction
 """
 
 import asyncio
-from itertools import islice
-from typing import Final
 
 from waypost._protocol.commands import (
-    Deregister,
-    DropNode,
     ReapCheck,
+    RemoveMachine,
 )
 from waypost._protocol.health_checks import (
     is_agent_session,
@@ -18,9 +15,6 @@ from waypost._protocol.health_checks import (
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
-
-_REMOVED_AT_ONCE: Final = 256
-"""The maximum number of a dead machine's instances per write, which keeps log entries small."""
 
 
 class Reaper:
@@ -67,16 +61,9 @@ class Reaper:
             return
         if pause.waits_for_probes(entry.key):
             return
-        if state.service:
-            self._proposals.offer(
-                entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms)
-            )
-            return
-        # An instance with a session is kept alive by its provider, and not by the agent.
-        catalog = self._node.catalog
-        keys = (
-            k for k in catalog.nodes.each_on(state.node) if not catalog.services.record(k).session
+        self._proposals.offer(
+            entry,
+            ReapCheck(state.service, state.id, state.check.id, state.since_ms)
+            if state.service
+            else RemoveMachine(state.node, state.revision),
         )
-        removals = [Deregister(*key) for key in islice(keys, _REMOVED_AT_ONCE)]
-        is_last = len(removals) < _REMOVED_AT_ONCE
-        self._proposals.offer(entry, *removals, *[DropNode(state.node)] * is_last)

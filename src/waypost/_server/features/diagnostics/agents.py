@@ -85,8 +85,8 @@ class AgentSurvey:
         if self._gone:
             message = (
                 f"The agent of {listed(self._gone)} has been down for more than "
-                f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with the "
-                "Consul API's catalog/deregister."
+                f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with "
+                "'waypost force-leave'."
             )
             yield NodeProblem("AgentDown", "warning", message, "gone agents")
 

@@ -24,6 +24,7 @@ from waypost._protocol.commands import (
     Detach,
     Register,
     RegisterChecked,
+    RemoveMachine,
     SetHealth,
     encode_part,
 )
@@ -89,7 +90,7 @@ from waypost.model import (
 )
 from waypost.model._limits import ITEMS_MAX
 
-_LEAVING: Final = frozenset((Deregister, Detach))
+_LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):

@@ -16,7 +16,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._protocol import commands
+from waypost._protocol.health_checks import ALIVE, agent_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.registry.writes.errors import refusal
@@ -39,6 +42,7 @@ _ESSENTIAL: Final = (
     commands.MarkRestored,
     commands.PurgeRevoked,
     commands.ReapCheck,
+    commands.RemoveMachine,
     commands.ReportCheck,
     commands.ReportRefusal,
     commands.ReportSilence,
@@ -51,6 +55,7 @@ _EVICTING: Final = (
     commands.Expire,
     commands.ExpireCredentials,
     commands.ReapCheck,
+    commands.RemoveMachine,
     commands.Suspect,
     commands.Sweep,
 )
@@ -127,10 +132,16 @@ class Reserve:
 
 
 def _is_essential(command: commands.Command, catalog: Catalog) -> bool:
-    # A provider that reconnects must be able to resume its session, or it would expire.
-    return isinstance(command, _ESSENTIAL) or (
-        isinstance(command, commands.Attach) and bool(catalog.sessions.find(command.session))
-    )
+    # A provider that reconnects or an agent that restarts must resume its session, or it expires.
+    match command:
+        case commands.Attach():
+            return bool(catalog.sessions.find(command.session))
+        case commands.PutCheck(node=name, check=check) if check.id == ALIVE:
+            return agent_session(catalog.checks.of_node(name)) is not None
+        case commands.PutNode(entry) if before := catalog.nodes.entries.get(entry.name):
+            return replace(before, id=entry.id, revision=entry.revision) == entry
+        case _:
+            return isinstance(command, _ESSENTIAL)
 
 
 def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:

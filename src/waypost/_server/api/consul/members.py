@@ -1,0 +1,31 @@
+"""Handlers for ``/v1/agent/leave`` and ``/v1/agent/force-leave``."""
+
+from waypost._protocol.wire import AgentReport
+from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.features.checks.machines import require_removal
+from waypost.errors import UnknownNode
+
+
+async def leave(call: Call) -> BufferedResponse:
+    """Confirm that the client may make its agent leave. The agent then leaves by itself."""
+    if call.agent is None:
+        raise ConsulError(
+            404,
+            "/v1/agent/leave is supported only by an agent. Send SIGTERM to stop a node, and use "
+            "'waypost cluster remove' to remove it.",
+        )
+    require_removal(call.agent.name)
+    return BufferedResponse.of()
+
+
+async def force_leave(call: Call) -> BufferedResponse:
+    """Remove a machine and its services at once, as Consul does with ``prune``."""
+    if not call.rest:
+        raise ConsulError(400, "Missing node name")
+    try:
+        await call.features.agents.machines.leave(AgentReport(call.rest, ""))
+    except UnknownNode as error:
+        raise ConsulError(404, error.message) from None
+    return BufferedResponse.of()

@@ -1,0 +1,200 @@
+"""Decide which agent has a machine's name, and remove the machines that are gone.
+
+An agent stores a random *key*, from which its public id follows. Each of its processes has a random
+*run*. The session records the run, and a hash of the key and the name. Another agent can copy an
+id, but not that hash, so it cannot pose as a copy of the machine.
+
+An agent that reports under a name gets these results:
+
+=========================== ========================== =================================
+The name's session          Same address               Other address
+=========================== ========================== =================================
+Alive, of this run          Renewed                    Moved
+Alive, of another run       Inherited by a new process Refused
+Expired, with this key      Inherited                  The old address's instances go
+Expired, with another key   Inherited                  The old machine is removed
+=========================== ========================== =================================
+
+A process that has lost a live session does not take it back, so two agents never alternate. A
+session with the same key under another name belongs to a copy if it is alive, and to a renamed
+machine otherwise. The agent's journal registers the services of a moved or renamed machine again.
+"""
+
+import logging
+import uuid
+from hashlib import sha256
+from typing import Final
+
+from msgspec import structs
+
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, PutCheck, PutNode, RemoveMachine
+from waypost._protocol.health_checks import (
+    ALIVE,
+    SESSION_TTL_MS,
+    Check,
+    CheckState,
+    NodeEntry,
+    NodeName,
+    agent_session,
+    is_live_agent,
+    validate_node_name,
+)
+from waypost._server.registry.auth.principals import is_allowed, require_request
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Rejected, UnknownNode
+
+log = logging.getLogger("waypost.server")
+
+REMOVE_AFTER_MS: Final = 72 * 3_600_000
+"""How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
+ALIVE_OUTPUT: Final = "Agent alive and reachable"
+
+
+def require_removal(name: NodeName) -> None:
+    """Raise ``Denied`` unless the current principal may remove a machine."""
+    require_request(wire.AGENT_REPORT, "remove the machine", name)
+
+
+class Machines:
+    """The operations that add and remove the machines of agents."""
+
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
+
+    def session_of(self, name: NodeName) -> CheckState | None:
+        return agent_session(self._node.catalog.checks.of_node(name))
+
+    def require_free_name(self, report: wire.AgentReport) -> None:
+        """Raise ``Rejected`` if another live agent has the name or the key of a report's sender."""
+        session = self.session_of(report.name)
+        if session is not None and is_live_agent(session):
+            if _is_held_by(session, report):
+                return
+            address = session.check.registered_from
+            # A restored registry can list the predecessor of a process that has run for long.
+            is_successor = address == report.address and report.accepted_by != self._node.cluster
+            if address and not is_successor:
+                raise Rejected(
+                    f"Another agent at {address} already has the name {report.name!r}. Run one "
+                    "agent per machine, and give each machine its own host name or --name."
+                )
+        for twin in self._twins(report):
+            if is_live_agent(twin):
+                raise Rejected(
+                    f"The agent of {twin.node!r} has the same id as this one. If --data-dir was "
+                    "copied from that machine, delete the copy and restart the agent. If the "
+                    "machine was renamed, wait a few seconds."
+                )
+
+    async def join(self, report: wire.AgentReport) -> bool:
+        """Give a report's sender a session and an entry. Return True if the session is new."""
+        session = self.session_of(report.name)
+        if is_live_agent(session) and self._has_session(report) and not self._new_entry(report):
+            return False
+        await self._node.barrier()
+        self.require_free_name(report)
+        await self._remove_predecessors(report)
+        if is_new := not self._has_session(report):
+            check = Check(
+                ALIVE,
+                "Serf Health Status",
+                ttl_ms=SESSION_TTL_MS,
+                deregister_after_ms=REMOVE_AFTER_MS,
+                external=f"{report.run} {_proof(report.key, report.name)}",
+                registered_from=report.address,
+            )
+            # The catalog refuses this write if another agent has taken the name meanwhile.
+            await self._write(PutCheck("", "", report.name, check, "passing", ALIVE_OUTPUT))
+        if entry := self._new_entry(report):
+            await self._write(PutNode(entry))
+        return is_new
+
+    async def leave(self, report: wire.AgentReport) -> None:
+        """Remove a machine for its agent, or by force if the report has no run.
+
+        Raises:
+            Denied: The principal may not change the machine.
+            UnknownNode: The removal is forced, and the machine has no agent.
+        """
+        name = report.name
+        require_removal(name)
+        validate_node_name(name)
+        await self._node.barrier()
+        session = self.session_of(name)
+        if session is None and not report.run:
+            raise UnknownNode(
+                f"The machine {name!r} has no agent, or has already left. To remove a node of the "
+                "registry, use 'waypost cluster remove'."
+            )
+        if session is None or not report.run or _is_held_by(session, report):
+            await self._remove(RemoveMachine(name))
+
+    def _has_session(self, report: wire.AgentReport) -> bool:
+        session = self.session_of(report.name)
+        return (
+            session is not None
+            and _is_held_by(session, report)
+            and session.check.registered_from == report.address
+        )
+
+    def _new_entry(self, report: wire.AgentReport) -> NodeEntry | None:
+        """Return the entry that describes a report's sender, or None if the catalog has it."""
+        before = self._node.catalog.nodes.entries.get(report.name)
+        entry = structs.replace(
+            before or NodeEntry(report.name), address=report.address, id=_id_of(report.key)
+        )
+        return None if entry == before else structs.replace(entry, revision=0)
+
+    def _twins(self, report: wire.AgentReport) -> list[CheckState]:
+        """Return the sessions that the sender's key has opened under other names."""
+        names = self._node.catalog.nodes.with_node_id(_id_of(report.key))
+        sessions = (self.session_of(name) for name in names if name != report.name)
+        return [each for each in sessions if each is not None and _has_key(each, report.key)]
+
+    async def _remove_predecessors(self, report: wire.AgentReport) -> None:
+        """Remove the instances that would be duplicated or revived by the sender's session."""
+        session = self.session_of(report.name)
+        if session is not None and not is_live_agent(session):
+            address = session.check.registered_from
+            if address not in ("", report.address):
+                host = address if _has_key(session, report.key) else ""
+                await self._remove(RemoveMachine(report.name, session.revision, host))
+        for twin in self._twins(report):
+            if is_live_agent(twin):
+                continue
+            if is_allowed(command := RemoveMachine(twin.node, twin.revision)):
+                await self._remove(command)
+            else:
+                log.warning(
+                    "The machine %r is now called %r, but its token does not cover the old name. "
+                    "Remove the old name with 'waypost force-leave'.",
+                    twin.node,
+                    report.name,
+                )
+
+    async def _remove(self, command: RemoveMachine) -> None:
+        while await self._write(command):
+            pass
+
+    async def _write(self, command: Command) -> int:
+        return unwrap((await self._registry.write([command])).outcomes[0])
+
+
+def _id_of(key: bytes) -> str:
+    return str(uuid.UUID(bytes=sha256(b"id " + key).digest()[:16], version=4)) if key else ""
+
+
+def _proof(key: bytes, name: NodeName) -> str:
+    return sha256(sha256(key).digest() + name.encode()).hexdigest()[:32]
+
+
+def _has_key(session: CheckState, key: bytes) -> bool:
+    return bool(key) and session.check.external.endswith(_proof(key, session.node))
+
+
+def _is_held_by(session: CheckState, report: wire.AgentReport) -> bool:
+    is_same_run = session.check.external == f"{report.run} {_proof(report.key, report.name)}"
+    return is_same_run and (bool(report.run) or session.check.registered_from == report.address)
