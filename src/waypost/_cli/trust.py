@@ -166,7 +166,7 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool) -> int:
     if state.keys_failure:
         warn(
             f"The rule was saved, but the node cannot load its keys ({state.keys_failure}). Repair "
-            f"the issuer or the rule's files, or run 'waypost trust remove {rule.name}'."
+            "the issuer or the rule's files, or correct the rule with --replace."
         )
     return exits.OK
 

@@ -33,7 +33,8 @@ class InvalidClaim(Unauthenticated):
 
 def quoted(value: object) -> str:
     """Return a claim's value as one short line of ASCII."""
-    return "missing" if value is None else shortened(ascii(value), _QUOTED_CHARS_MAX)
+    text = ascii(list(value) if isinstance(value, tuple) else value)
+    return "missing" if value is None else shortened(text, _QUOTED_CHARS_MAX)
 
 
 class NearMiss(NamedTuple):

@@ -1,0 +1,37 @@
+"""Tests for ``waypost trust``."""
+
+import httpx2
+
+from tests.support.nodes import secured_config, server_in_thread
+from tests.support.processes import Cli
+from tests.support.secured import bearer
+from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+
+
+def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
+    data, keys = cli.directory / "data", cli.directory / "jwks"
+    keys.write_text(jwks(KEY))
+    node = "--data-dir", str(data)
+    add = (
+        *("trust", "add", "prod", *node, "--issuer", RULE.issuer, "--audience", "waypost"),
+        *("--claim", "/app/name={name}", "--lowercase-name", "--register", "{name}"),
+        *("--jwks-file", str(keys), "--leeway", "0s"),
+    )
+    with server_in_thread(secured_config(data)) as thread:
+        assert cli.run(*add).code == 0
+        url = f"http://{thread.server.addresses['http']}/v1/"
+        with httpx2.Client(base_url=url, timeout=30, verify=False) as http:
+            for name in "Orders", "Pay":
+                login = {"BearerToken": signed(sub=f"shop:{name}", app={"name": name})}
+                token = bearer(http.post("acl/login", json=login).json()["SecretID"])
+                body = {"Name": name}
+                http.put("agent/service/register", json=body, headers=token).raise_for_status()
+
+        narrower = *add, "--subject", "shop:Orders"
+        assert "--replace" in cli.run(*narrower).err
+        assert cli.run(*narrower, "--replace").json["ended"]["instances"] == 1
+        assert "sub=shop:Orders" in cli.show("trust", "list", *node).out
+        assert cli.run("trust", "list", *node).json["rules"][0]["leeway_ms"] == 0
+        removed = cli.show("trust", "remove", "prod", *node)
+
+    assert "1 identity, 1 token, 1 instance and 0 lock sessions" in removed.out
