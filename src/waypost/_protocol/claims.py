@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from waypost.errors import Invalid, shortened
 from waypost.model._limits import ITEMS_MAX, PATTERN_CHARS_MAX
@@ -38,9 +38,10 @@ def select_claims(payload: dict[str, Any], names: Iterable[str]) -> Claims:
     for name in names:
         value: Any = payload
         for key in _keys_of(name):
-            value = value.get(key) if isinstance(value, dict) else None
+            value = cast("dict[str, Any]", value).get(key) if isinstance(value, dict) else None
         if isinstance(value, list):
-            claims[name] = tuple(filter(None, map(_text_of, value[:ITEMS_MAX])))
+            items = cast("list[object]", value)[:ITEMS_MAX]
+            claims[name] = tuple(filter(None, map(_text_of, items)))
         elif text := _text_of(value):
             claims[name] = text
     return claims

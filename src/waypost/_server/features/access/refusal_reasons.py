@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable
 from itertools import takewhile
 from operator import eq
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from waypost._protocol.claims import NAME, Claims
 from waypost._protocol.trust_rules import TrustRule
@@ -33,7 +33,7 @@ class InvalidClaim(Unauthenticated):
 
 def quoted(value: object) -> str:
     """Return a claim's value as one short line of ASCII."""
-    text = ascii(list(value) if isinstance(value, tuple) else value)
+    text = ascii(list(cast("tuple[str, ...]", value)) if isinstance(value, tuple) else value)
     return "missing" if value is None else shortened(text, _QUOTED_CHARS_MAX)
 
 

@@ -146,7 +146,9 @@ class TrustedIssuers:
                     return rule, match
             return None
 
-        attempts = [asyncio.create_task(attempt(group)) for group in groups]
+        attempts: list[asyncio.Task[_Candidate | None]] = [
+            asyncio.create_task(attempt(group)) for group in groups
+        ]
         try:
             while attempts:
                 done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
