@@ -20,10 +20,11 @@ from waypost.errors import Invalid, Unauthenticated, shortened
 from waypost.model import validate_service
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
-IDENTITIES_MAX: Final = 10_000
+IDENTITIES_MAX: Final = 16_000
 """The maximum number of identities.
 
 Changing one identity requires a scan of all identities, so the limit keeps such changes fast.
+One trust rule can have 7,500, which is enough for the agents of 5,000 machines and their turnover.
 """
 CREDENTIALS_MAX: Final = 4
 """The maximum number of tokens per identity.

@@ -23,6 +23,8 @@ _T = TypeVar("_T")
 
 def tenant_of(account: str) -> str:
     """Return a key that is equal for all accounts that one party may be able to create."""
+    if "@" not in account:  # Every write passes here, and most have a static identity.
+        return account
     rule = rule_name_of(account)
     return f"@{rule}" if rule else account
 
@@ -103,24 +105,27 @@ class SharedLimit:
 
     def room_of_tenant(self, tenant: str) -> int:
         """Return the number of further units that the accounts of a tenant may take together."""
-        held, rooms = self._by_tenant.get(tenant, 0), list[int]()
-        if self._capacity is not None:
-            rooms.append(fair_room(self._capacity - self.total, held))
-        if self._per_tenant is not None:
-            rooms.append(max(0, self._per_tenant - held))
-        return min(rooms)
+        held, capacity, limit = self._by_tenant.get(tenant, 0), self._capacity, self._per_tenant
+        if capacity is None:
+            assert limit is not None
+            return max(0, limit - held)
+        room = fair_room(capacity - self.total, held)
+        return room if limit is None else max(0, min(room, limit - held))
 
     def add(self, account: str, count: int = 1) -> None:
         """Count units without checking the limit, or release them if ``count`` is negative."""
         self.total += count
         tenant = tenant_of(account)
-        accounts = self._accounts.setdefault(tenant, {})
-        for held, key in ((accounts, account), (self._by_tenant, tenant)):
-            held[key] = held.get(key, 0) + count
-            if not held[key]:
-                del held[key]
-        if not accounts:
+        accounts = self._accounts.get(tenant) or self._accounts.setdefault(tenant, {})
+        if held := accounts.get(account, 0) + count:
+            accounts[account] = held
+        else:
+            accounts.pop(account, None)
+        if accounts:
+            self._by_tenant[tenant] = self._by_tenant.get(tenant, 0) + count
+        else:
             del self._accounts[tenant]
+            self._by_tenant.pop(tenant, None)
 
     def largest(self, tenant: str | None = None) -> str:
         """Return the largest account of a tenant, by default of the largest tenant.

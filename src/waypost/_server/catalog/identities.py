@@ -7,9 +7,7 @@ was revoked. A write that follows a revocation in the log never takes effect.
 An expired token authenticates nobody, but is retained for a while, so that nodes can distinguish
 an expiry from a revocation. A revocation also deletes the expired tokens.
 
-A trust rule may hold only as many identities and tokens as remain free, so one rule always leaves
-room for the others (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
-switches", 1998).
+The trust rules share the identities and tokens by the rule in ``tenants``.
 
 Invariants:
 
@@ -52,8 +50,9 @@ from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.identities import IdentityTable, forget_ms, is_lasting_admin
+from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin, retained_ms
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION, Resource
+from waypost._server.tenants import fair_room
 from waypost.errors import Invalid, Rejected, Unavailable
 
 _RESERVED_IDENTITIES: Final = 1_000
@@ -202,7 +201,8 @@ def _retained(
     name: str, expired: list[Credential], limit: int, now_ms: int
 ) -> tuple[Credential, ...]:
     """Return the ``limit`` latest expired tokens, and those that only downtime has expired."""
-    recent = [each for each in expired if not each.is_logged_out and now_ms < forget_ms(name, each)]
+    since_ms = now_ms - retained_ms(name)
+    recent = [each for each in expired if not each.is_logged_out and since_ms < each.latest_ms]
     return (*(each for each in recent[:-limit] if each.latest_ms > now_ms), *recent[-limit:])
 
 
@@ -256,7 +256,7 @@ def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:
 def identity_shortage(table: IdentityTable, rule: str) -> str:
     """Return the reason why a trust rule cannot have another identity, or "" if it can."""
     count = table.identities_by_rule[rule]
-    if count < _free_count(table):
+    if fair_room(_free_count(table), count):
         return ""
     return (
         f"The trust rule {rule!r} has {count} identities, which is its share of the registry's "
@@ -267,7 +267,9 @@ def identity_shortage(table: IdentityTable, rule: str) -> str:
 def token_shortage(table: IdentityTable, rule: str) -> str:
     """Return the reason why a trust rule cannot have another token, or "" if it can."""
     count = table.tokens_by_rule[rule]
-    if count < _TOKENS_MAX - len(table.by_token_hash):
+    # Renewals can exceed a rule's share, which must not reduce the shares of the others.
+    used = sum(min(each, _TOKENS_MAX // 2) for each in table.tokens_by_rule.values())
+    if fair_room(_TOKENS_MAX - used, count):
         return ""
     return (
         f"The trust rule {rule!r} has {count} tokens, which is its share of the registry's limit. "
@@ -285,7 +287,9 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
             for each in identity.credentials
         )
         table.put(replace(identity, credentials=credentials))
-        table.recount()
+        # Any tenant can log out at a high rate, so do not scan all tokens as ``recount`` does.
+        ends = (table.next_end_ms, *(each.until_ms for each in credentials))
+        table.next_end_ms = min(filter(None, ends), default=0)
     return 0
 
 

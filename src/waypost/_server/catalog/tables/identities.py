@@ -1,6 +1,7 @@
 """The table of identities and their credentials."""
 
 from collections import Counter
+from operator import attrgetter
 from typing import Final
 
 from waypost._protocol.commands import (
@@ -29,7 +30,7 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.identities import OPERATOR, Credential, Identity
+from waypost._protocol.identities import OPERATOR, Identity
 from waypost._protocol.trust_rules import TrustRule, rule_name_of
 from waypost.errors import Denied
 from waypost.model import Revision
@@ -70,6 +71,8 @@ _WORKLOAD_RETAINED_MS: Final = 3_600_000
 
 The token also keeps its identity, which must outlast the eviction pause and the last resort.
 """
+
+_latest_ms: Final = attrgetter("latest_ms")
 
 ConsoleSession = tuple[int, int]
 """The Unix time in milliseconds at which a console session expires, and its random nonce."""
@@ -155,7 +158,11 @@ class IdentityTable:
         )
         self.next_end_ms = min(filter(None, ends), default=0)
         self.next_forget_ms = min(
-            (forget_ms(each.name, old) for each in self.by_name.values() for old in each.expired),
+            (
+                min(map(_latest_ms, each.expired)) + retained_ms(each.name)
+                for each in self.by_name.values()
+                if each.expired
+            ),
             default=0,
         )
 
@@ -199,9 +206,9 @@ class IdentityTable:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
 
 
-def forget_ms(name: str, credential: Credential) -> int:
-    """Return the cluster time at which an identity's expired token becomes unknown."""
-    return credential.latest_ms + (_WORKLOAD_RETAINED_MS if rule_name_of(name) else _RETAINED_MS)
+def retained_ms(name: str) -> int:
+    """Return the time for which an identity's expired tokens are still recognized."""
+    return _WORKLOAD_RETAINED_MS if rule_name_of(name) else _RETAINED_MS
 
 
 def is_lasting_admin(identity: Identity) -> bool:

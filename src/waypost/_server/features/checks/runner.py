@@ -96,11 +96,10 @@ CONTACT_TIMEOUT_NS: Final = 2_000_000_000
 
 The timeout spans many heartbeats, so a brief network delay does not cause a reassignment.
 """
-SLOTS: Final = (2_048, 512)
-"""The maximum numbers of concurrent probes for normal checks and for checks that time out.
-
-Each probe needs a socket, so both limits are reduced if the open-file limit is low.
-"""
+SLOTS: Final = 2_048
+"""The maximum number of concurrent probes. Each needs a socket, so few open files reduce it."""
+SLOW_SLOTS: Final = 512
+"""The maximum number of concurrent probes of the checks that time out, which are less urgent."""
 STARTS_PER_S: Final = 1_000
 """The maximum number of newly assigned checks to start per second.
 
@@ -149,7 +148,7 @@ class CheckRunner:
         peers: PeerChannels,
         probes: Probes,
         *,
-        slots: tuple[int, int] = SLOTS,
+        slots: tuple[int, int] = (SLOTS, SLOW_SLOTS),
         files: int = 1 << 20,
     ) -> None:
         """Set up the runner. ``files`` is the open-file limit of the process."""

@@ -123,7 +123,12 @@ class Usage:
         if (resource := resources.get(what)) is None:
             resource = SharedLimit(limit) if is_shared else SharedLimit(per_tenant=limit)
             resources[what] = resource
-        if count > 0 and resource.room(self.account) < count:
+        # Every HTTP request passes here. Below a quarter of the limit, any account has room.
+        if (
+            count > 0
+            and 4 * (resource.total + count) > limit
+            and resource.room(self.account) < count
+        ):
             has_room = resource.room_of_tenant(self._tenant_name) >= count
             raise self._too_many(what, limit, is_own=has_room, is_shared=is_shared)
         resource.add(self.account, count)
@@ -164,14 +169,15 @@ class Usage:
         elif tenant.writes_left <= 0:
             self._begin_second()
         tenant.writes_left -= commands
-        for pending in (own, of_tenant, of_all):
-            pending.commands += commands
-            pending.bytes += size
+        own.commands, own.bytes = own.commands + commands, own.bytes + size
+        of_tenant.commands, of_tenant.bytes = of_tenant.commands + commands, of_tenant.bytes + size
+        of_all.commands, of_all.bytes = of_all.commands + commands, of_all.bytes + size
 
     def end_write(self, commands: int, size: int) -> None:
-        for pending in (self._pending, self._tenant.pending, self._ledger.pending):
-            pending.commands -= commands
-            pending.bytes -= size
+        own, of_tenant, of_all = self._pending, self._tenant.pending, self._ledger.pending
+        own.commands, own.bytes = own.commands - commands, own.bytes - size
+        of_tenant.commands, of_tenant.bytes = of_tenant.commands - commands, of_tenant.bytes - size
+        of_all.commands, of_all.bytes = of_all.commands - commands, of_all.bytes - size
 
     def _require_room(self, what: str, field: str, limit: int) -> None:
         """Raise ``Overloaded`` if the account or its tenant has its share of the pending writes."""

@@ -35,13 +35,25 @@ from waypost._client.admin import read_status, request_access
 from waypost._client.channel import Channel
 from waypost._client.registry import core_of
 from waypost._protocol import wire
-from waypost._protocol.commands import DropTrustRule, ExpireCredentials, LogIn, PutTrustRule
+from waypost._protocol.commands import (
+    ActFor,
+    Command,
+    DropTrustRule,
+    ExpireCredentials,
+    LogBatch,
+    LogIn,
+    PutCheck,
+    PutNode,
+    PutTrustRule,
+)
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import Credential, Grants, Identity, Quota, sha256_of, token_of
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.app import Server
 from waypost._server.catalog import identities
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.cluster.startup import NodeConfig
@@ -54,6 +66,7 @@ from waypost._server.features.access import (
 )
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness
 from waypost._server.tenants import account_at
@@ -648,6 +661,39 @@ def test_one_rule_leaves_room_for_the_others(
     feed.apply(DropTrustRule("greedy"), DropTrustRule("other"))
     assert not feed.catalog.identities.identities_by_rule
     assert accepted("greedy") == 50
+
+
+def test_renewals_of_one_rule_do_not_use_up_the_tokens_of_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(identities, "_TOKENS_MAX", 10)
+    table = IdentityTable()
+    for number in range(10):
+        table.put(Identity(f"s{number}@greedy", Grants(), 1, (Credential(bytes([number])),)))
+
+    assert identities.token_shortage(table, "greedy")
+    assert not identities.token_shortage(table, "other")
+
+
+def test_one_rule_covers_the_agents_of_a_large_fleet() -> None:
+    feed, limits = Feed(), Limits()
+    quota = Quota(limits.instances, limits.checks, limits.bytes)
+    feed.apply(PutTrustRule(RULE))
+    rule, table = feed.catalog.identities.rules[RULE.name], feed.catalog.identities
+    names = [f"m{number}@prod" for number in range(5_000)]
+    feed.apply(*(LogIn(name, "", rule, Grants(), name.encode(), 2**50, "") for name in names))
+    writes: list[list[Command]] = [
+        [
+            ActFor(name, table.by_name[name].generation, quota=quota),
+            PutNode(NodeEntry(name, "127.0.0.1")),
+            PutCheck("", "", name, Check("serfHealth", ttl_ms=10_000)),
+        ]
+        for name in names
+    ]
+
+    apply_entry(feed.catalog, feed.catalog.revision + 1, LogBatch(feed.now_ms, writes))
+
+    assert feed.catalog.checks.count == 5_000
 
 
 def test_tokens_that_expire_together_are_counted_once() -> None:
