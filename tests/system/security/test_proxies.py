@@ -79,7 +79,7 @@ async def test_hostile_requests_do_not_fail_the_next_user(kind: str, tmp_path: P
             ("GET", "/v1/catalog/services", evil, 20_000, 200),
             ("HEAD", "/api/v1/watch", evil, 0, 405),
             ("GET", "/v1/agent/health/service/id/%01%7f", evil, 0, 404),
-            ("GET", "/v1/agent/health/service/id/" + "a" * 6_000, evil, 0, 404),
+            ("GET", "/v1/catalog//services?" + "a" * 6_000, evil, 0, 200),
         ]:
             await write()
             response = await attacker.request(method, path, headers=headers, content=bytes(size))

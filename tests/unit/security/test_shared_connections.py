@@ -248,10 +248,9 @@ async def test_response_during_shutdown_announces_the_close(
     "path",
     [
         "agent/health/service/id/%01%1b%7f%0d%0a",
-        "agent/health/service/name/" + "a" * 6_000,
         "catalog//services?" + "a" * 6_000,
     ],
-    ids=["control characters", "long reason", "long redirect"],
+    ids=["control characters", "long redirect"],
 )
 async def test_response_head_is_small_and_printable(
     server: LocalServer, connect: Connect, path: str

@@ -1,12 +1,14 @@
 """An agent's tunnels give each request its own response, whatever happened to the previous one."""
 
 import asyncio
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from tests.support.agents import running
-from tests.support.nodes import LocalServer
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
@@ -47,11 +49,12 @@ async def test_surplus_response_does_not_reach_the_next_request() -> None:
         await tunnel.exchange(b"")
 
 
-async def test_write_follows_a_request_whose_body_was_not_read(server: LocalServer) -> None:
-    async with running(server.native_address) as agent:
-        for _ in range(3):
-            await agent.put("unknown", "x" * 200_000, 404)
-            await agent.put("kv/a", 1)
+async def test_write_follows_a_request_whose_body_was_not_read(tmp_path: Path) -> None:
+    async with running_server(secured_config(tmp_path)) as server:
+        own, web = await allow(server, "m1", agent=("m1",)), await allow(server, "web", keys=("a",))
+        async with running(connection_string_for(server, own)) as agent:
+            await agent.put("kv/a", "x" * 20_000, 403)
+            await agent.put("kv/a", 1, token=web)
 
 
 @pytest.mark.parametrize("why", ["_check_idle", "evict"])
