@@ -124,11 +124,6 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "A link from {{ $labels.instance }} to another site is down.", runbook: "docs/how-to/runbook.md#waypostsitelinkdown"}
-      - alert: WaypostSyncFailing
-        expr: max by (job) (waypost_problems{kind="SyncFailing"}) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations: {summary: "The sync with another registry is failing or incomplete.", runbook: "docs/how-to/runbook.md#waypostsyncfailing"}
       - alert: WaypostUpgradeUnfinished
         expr: max by (job) (waypost_problems{kind="UpgradeUnfinished"}) > 0
         for: 1d

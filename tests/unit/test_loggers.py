@@ -26,7 +26,6 @@ LOGGERS = {
     "_server/features/checks/": "waypost.health_checks",
     "_server/registry/audit/trail.py": "waypost.audit",
     "_server/sync/": "waypost.sync",
-    "_cli/serve/sync.py": "waypost.sync",
     "_server/": "waypost.server",
 }
 

@@ -4,6 +4,7 @@ import os
 import sys
 from collections import Counter
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -72,6 +73,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 )
 @click.option("--from-ca", type=_FILE, help="Connect to the source with TLS and trust this CA.")
 @click.option("--to-ca", type=_FILE, help="Connect to the target with TLS and trust this CA.")
+@click.option(
+    "--ready-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Keep FILE in existence only while the sync works, for a readiness probe.",
+)
 @click.option("-v", "--verbose", count=True, help="Log every write.")
 @json_option
 def sync(
@@ -80,6 +87,7 @@ def sync(
     services: tuple[str, ...],
     hold: float,
     dry_run: bool,
+    ready_file: Path | None,
     verbose: int,
     **given: Any,
 ) -> int:
@@ -93,7 +101,7 @@ def sync(
       consul://HOST:8500[?dc=NAME]
       etcd://HOST:2379[/PREFIX][?layout=grpc|go-zero|dynamo]
       eureka://HOST:8761
-      kubernetes://[HOST:6443]/NAMESPACE
+      kubernetes://[HOST:6443]/NAMESPACE[?flat=true]
       nacos://HOST:8848[?namespace=ID&groups=A,B]
       waypost://HOST:8300
       zookeeper://HOST:2181[/PATH][?layout=curator|spring|dubbo]
@@ -105,6 +113,8 @@ def sync(
     from waypost._server.sync.location import parse_location
     from waypost._server.sync.loop import Sync
 
+    if ready_file and (operation or dry_run):
+        raise click.UsageError("--ready-file applies only to a running sync. Remove the option.")
     source, target = (
         open_backend(
             parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"])
@@ -132,20 +142,24 @@ def sync(
             else "The registries are in sync.",
         )
         return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
-    asyncio.run(run_until_stopped(work))
+    asyncio.run(run_until_stopped(work, ready_file))
     return exits.OK
 
 
-async def run_until_stopped(work: "Sync") -> None:
+async def run_until_stopped(work: "Sync", ready_file: Path | None) -> None:
     """Run a sync until SIGTERM or SIGINT, printing JSON events if the output is piped."""
     import asyncio
 
     def report(event: dict[str, object]) -> None:
+        _set_ready(ready_file, is_ready=work.is_ready)
         # Drop the event if stdout is closed or full, so that a slow reader cannot block the sync.
         with suppress(OSError):
             if not is_for_people() and is_writable(sys.stdout.fileno()):
                 print_json(event)
 
+    if ready_file and not (ready_file.parent.is_dir() and os.access(ready_file.parent, os.W_OK)):
+        raise click.UsageError(f"Cannot write to {ready_file.parent}. Change --ready-file.")
+    _set_ready(ready_file, is_ready=False)  # A killed sync leaves the file behind.
     work.on_ready = lambda source, to: report(
         {"event": "ready", "from": source.name, "to": to.name}
     )
@@ -154,22 +168,18 @@ async def run_until_stopped(work: "Sync") -> None:
     )
     running = asyncio.create_task(work.run())
     signals.on_signals(signals.STOP, lambda _: running.cancel())
-    with suppress(asyncio.CancelledError):
-        await running
+    try:
+        with suppress(asyncio.CancelledError):
+            await running
+    finally:
+        _set_ready(ready_file, is_ready=False)
 
 
-def run_as_child() -> None:
-    """Run the command line as a child of ``serve --sync``, and exit when the node exits."""
-    import threading
-
-    from waypost._cli.main import main
-
-    def end_with_parent() -> None:
-        os.read(0, 1)
-        os._exit(exits.OK)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
-    sys.exit(main())
+def _set_ready(file: Path | None, *, is_ready: bool) -> None:
+    if file and is_ready:
+        file.touch()
+    elif file:
+        file.unlink(missing_ok=True)
 
 
 def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:

@@ -35,7 +35,6 @@ KINDS: Final = (
     "InsecureAccess",
     "LoginFailing",
     "SiteLinkDown",
-    "SyncFailing",
     "UpgradeUnfinished",
 )
 """The kinds of problems. Each kind has an alert and a runbook entry named ``Waypost<kind>``."""

@@ -392,14 +392,13 @@ class Dubbo(Zookeeper):
 class Kubernetes(Server):
     scheme = "kubernetes"
     PACKAGE = "kubernetes-server=1.34.3"
-    SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 
     def __enter__(self) -> Self:
         self.binary, here = from_conda("kube-apiserver", self.PACKAGE), self.directory
         (here / "token").write_text("of-the-test")
         (here / "tokens.csv").write_text("of-the-test,admin,1,system:masters")
         subprocess.run(["openssl", "genrsa", "-out", here / "key"], check=True)
-        self.options = f"/default?token-file={here}/token&ca={here}/apiserver.crt"
+        self.options = f"/default?token-file={here}/token&ca={here}/apiserver.crt&flat=true"
         self.http.base_url = f"https://127.0.0.1:{self.port}"
         self.http.headers["Authorization"] = "Bearer of-the-test"
         self.etcd = Etcd(here / "etcd").__enter__()
@@ -438,7 +437,7 @@ class Kubernetes(Server):
         options = f"--kubeconfig=../kubeconfig --controllers={names} --leader-elect=false"
         return Program(self.directory / "controller", [binary, *options.split(), "--secure-port=0"])
 
-    def register(self, provider: Provider) -> None:
+    def register(self, provider: Provider, namespace: str = "default") -> None:
         body = {
             "apiVersion": "discovery.k8s.io/v1",
             "kind": "EndpointSlice",
@@ -452,17 +451,20 @@ class Kubernetes(Server):
                 {"addresses": [provider.host], "conditions": {"ready": provider.is_healthy}}
             ],
         }
-        path = f"{self.SLICES}/p{provider.port}?fieldManager=test"
+        path = f"{self.slices(namespace)}/p{provider.port}?fieldManager=test"
         self.request(
             "PATCH", path, json=body, headers={"Content-Type": "application/apply-patch+yaml"}
         )
 
     def deregister(self, provider: Provider) -> None:
-        self.request("DELETE", f"{self.SLICES}/p{provider.port}")
+        self.request("DELETE", f"{self.slices()}/p{provider.port}")
 
-    def resolve(self, service: str) -> list[int]:
+    def slices(self, namespace: str = "default") -> str:
+        return f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
+
+    def resolve(self, service: str, namespace: str = "default") -> list[int]:
         query = {"labelSelector": f"kubernetes.io/service-name={service}"}
-        slices = self.request("GET", self.SLICES, params=query)["items"]
+        slices = self.request("GET", self.slices(namespace), params=query)["items"]
         return [s["ports"][0]["port"] for s in slices if s["endpoints"][0]["conditions"]["ready"]]
 
 

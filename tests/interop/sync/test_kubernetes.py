@@ -1,7 +1,9 @@
 """Tests for the Kubernetes sync, with a real API server and the real EndpointSlice controller."""
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -108,9 +110,27 @@ def test_copy_keeps_its_named_ports(cluster: Kubernetes, tmp_path: Path) -> None
         node.register(Provider("orders", 8080), ports={"metrics": 9090})
         poll_until(lambda: bool(cluster.resolve("orders")), sync.log)
         query = {"labelSelector": "kubernetes.io/service-name=orders"}
-        (found,) = cluster.request("GET", cluster.SLICES, params=query)["items"]
+        (found,) = cluster.request("GET", cluster.slices(), params=query)["items"]
         assert {port["name"]: port["port"] for port in found["ports"]} == {
             "": 8080,
             "metrics": 9090,
         }
         assert run_sync(node, cluster, "diff").returncode == 0
+
+
+def test_namespaces_keep_their_services_apart(cluster: Kubernetes, tmp_path: Path) -> None:
+    ports = {"blue": 81, "green": 82}
+    with Waypost(tmp_path / "node") as node, ExitStack() as syncs:
+        for name, port in ports.items():
+            cluster.request("POST", "/api/v1/namespaces", json={"metadata": {"name": name}})
+            cluster.register(Provider("web", port), name)
+            node.register(Provider(f"db.{name}", port))
+            url = cluster.url.replace("/default?", f"/{name}?").removesuffix("&flat=true")
+            source = SimpleNamespace(url=url, port=port, directory=node.directory)
+            syncs.enter_context(sync_of(source, node, "--both-ways"))
+        for name, port in ports.items():
+            poll_until(lambda n=name, p=port: node.resolve(f"web.{n}") == [p])
+            poll_until(lambda n=name, p=port: cluster.resolve("db", n) == [p])
+            (found,) = node.http.get(f"/v1/health/service/web.{name}").json()
+            assert found["Service"]["Port"] == port
+        assert node.resolve("web") == []

@@ -1,4 +1,4 @@
-"""Tests for operating a sync: running it in a cluster, using credentials and handling errors."""
+"""Tests for operating a sync: monitoring it, using credentials and handling errors."""
 
 import asyncio
 import json
@@ -7,15 +7,13 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
-import httpx2
 import pytest
 
-from tests.interop.rest_client import Api
 from tests.interop.sync import servers as real
 from tests.interop.sync.servers import Consul, Etcd, NacosApi, Provider, Waypost, run_sync, sync_of
-from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST
 from tests.support.waiting import poll_until
+from waypost._cli import exits
 from waypost._server.sync.backend import open_backend
 from waypost._server.sync.entries import BackendEntry, copy_of
 from waypost._server.sync.location import parse_location
@@ -30,33 +28,20 @@ def output_of(*command: object) -> str:
     ).stdout
 
 
-def test_next_leader_takes_over_the_sync(tmp_path: Path) -> None:
-    with Etcd(tmp_path / "etcd") as etcd:
-        cluster = ClusterProcesses(tmp_path, "--sync", etcd.url)
-        api = Api(cluster)
-
-        def owners() -> list[int]:
-            lines = output_of("ps", "-eww", "-o", "ppid,args").splitlines()
-            return [int(each.split()[0]) for each in lines if f"--from {etcd.url}" in each]
-
-        try:
-            cluster.start()
-            etcd.register(Provider("old", 81))
-            api.register("new", "one")
-            poll_until(lambda: etcd.resolve("new") == [9] and len(api.instances("old")) == 1)
-            asyncio.run(cluster.leader()).kill()
-            etcd.deregister(Provider("old", 81))
-            api.deregister("new", "one")
-            poll_until(lambda: not etcd.resolve("new") and not api.instances("old"))
-            leader = asyncio.run(cluster.leader())
-            poll_until(lambda: owners() == [leader.process.pid], owners)
-            etcd.kill()
-            status = f"http://{leader.http}/api/v1/status"
-            poll_until(lambda: "is unavailable" in httpx2.get(status, verify=False).text)
-        finally:
-            api.close()
-            cluster.stop()
-        poll_until(lambda: not owners())
+def test_ready_file_exists_only_while_the_sync_works(tmp_path: Path) -> None:
+    (file := tmp_path / "ready").touch()
+    with Etcd(tmp_path / "etcd") as etcd, Waypost(tmp_path / "node") as node:
+        etcd.register(Provider("orders", 81))
+        assert run_sync(etcd, node, "diff", f"--ready-file={file}").returncode == exits.USAGE
+        assert run_sync(etcd, node, f"--ready-file={file}/below").returncode == exits.USAGE
+        node.kill()
+        with sync_of(etcd, node, f"--ready-file={file}") as sync:
+            for _ in range(2):
+                poll_until(lambda: not file.exists(), sync.log)
+                node.start()
+                poll_until(file.exists, sync.log)
+                assert node.resolve("orders") == [81]
+                node.kill()
 
 
 def test_mass_removal_is_held_back_and_reported(tmp_path: Path) -> None:
@@ -145,13 +130,6 @@ def test_sync_uses_the_credentials_and_grants_of_each_backend(tmp_path: Path) ->
             poll_until(lambda: "of pay" in sync.log(), sync.log)
             assert (new.resolve("orders"), new.resolve("pay")) == ([81], [])
             assert token not in sync.whole_log()
-        new.kill()
-        new.arguments += (
-            "--sync-from",
-            f"{source.url}&ca={tmp_path}/ca&token-file={tmp_path}/from",
-        )
-        new.start()
-        poll_until(lambda: new.resolve("pay") == [82], new.program.log)
 
 
 def test_provider_that_returns_to_nacos_is_not_removed(tmp_path: Path) -> None:

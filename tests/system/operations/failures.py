@@ -419,13 +419,6 @@ def stop_other_site(lab: Lab) -> Iterator[NodeProcess]:
     restart(far)
 
 
-@causes("SyncFailing", "error")
-def stop_sync_target(lab: Lab) -> Iterator[NodeProcess]:
-    (port,) = free_ports(1)
-    yield lab.single("--sync-to", f"consul://127.0.0.1:{port}")
-    restart(lab.create("far", "--http-port", str(port)))
-
-
 @causes("UpgradeUnfinished", "warning")
 def install_next_release(lab: Lab) -> Iterator[NodeProcess]:
     shutil.copytree(SAMPLES / "alone", lab.folder / "old")

@@ -340,7 +340,6 @@ def test_wrapper_exits_with_the_code_of_its_program(machine: Machine) -> None:
     "arguments",
     [
         "serve --check-scripts",
-        "serve --sync-from consul://127.0.0.1:9",
         "status --data-dir .",
         "register web --port 9 --stop-signal QUIT -- nginx",
     ],

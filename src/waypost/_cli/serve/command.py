@@ -37,7 +37,6 @@ from waypost._cli.serve.options import (
     api_arguments,
     read_address,
 )
-from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._client import signals
@@ -180,7 +179,7 @@ def _address_text(text: str) -> str:
     show_default=True,
     help="The time between backups.",
 )
-@with_options(*API_OPTIONS, *ETCD_OPTIONS, *SYNC_OPTIONS)
+@with_options(*API_OPTIONS, *ETCD_OPTIONS)
 @click.option(
     "--accept-data-loss",
     is_flag=True,
@@ -222,9 +221,6 @@ def serve(
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
-    if sys.platform == "win32":
-        _refuse_on_windows(others)
-    click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     apis = api_arguments(**others)
     options = click.get_current_context().params
@@ -317,18 +313,6 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
             return exits.CANNOT_LISTEN
 
 
-def _refuse_on_windows(options: dict[str, Any]) -> None:
-    """Reject the options that start programs, which a node's event loop cannot do on Windows."""
-    if options["check_scripts"]:
-        raise click.UsageError(
-            "--check-scripts is not available on Windows. Use an HTTP, TCP or TTL check instead."
-        )
-    if options["sync"] or options["sync_from"] or options["sync_to"]:
-        raise click.UsageError(
-            "A node cannot run a sync on Windows. Run 'waypost sync' as a separate command."
-        )
-
-
 def _refuse_contradictions(options: dict[str, Any]) -> None:
     """Raise ``click.UsageError`` if options conflict or a required companion option is missing."""
     name, data_dir, members = options["name"], options["data_dir"], options["members"]
@@ -339,6 +323,11 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
         raise click.UsageError(
             "--backup-dir requires persistent storage, because an in-memory registry is empty "
             "after each restart. Add --data-dir."
+        )
+    # A node's event loop cannot start programs on Windows.
+    if options["check_scripts"] and sys.platform == "win32":
+        raise click.UsageError(
+            "--check-scripts is not available on Windows. Use an HTTP, TCP or TTL check instead."
         )
     if options["memory"] and data_dir:
         raise click.UsageError("--memory and --data-dir are mutually exclusive.")
@@ -403,18 +392,13 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
-    watch = server.node.problems.watch
     connections = server.registry.connection_tracker.present
     collecting = asyncio.create_task(collect_garbage(lambda: len(connections)))
-    tasks = [watch(collecting, "garbage collection")]
-    for arguments in click.get_current_context().meta["syncs"]:
-        sync = OwnedSync(server.node, server.native_address, arguments)
-        tasks.append(watch(asyncio.create_task(sync.run()), "sync"))
+    server.node.problems.watch(collecting, "garbage collection")
     notify_systemd("READY=1")
     await stopping.wait()
     notify_systemd("STOPPING=1")
-    for task in tasks:
-        task.cancel()
+    collecting.cancel()
     try:
         async with asyncio.timeout(STOP_S_MAX):
             await server.stop()

@@ -18,7 +18,7 @@ BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "consul": (8500, (*_ACCESS, "dc")),
     "etcd": (2379, (*_ACCESS, "layout")),
     "eureka": (8761, _ACCESS),
-    "kubernetes": (6443, ("ca", "cert", "key", "context", "port")),
+    "kubernetes": (6443, ("ca", "cert", "key", "context", "port", "flat")),
     "nacos": (8848, (*_ACCESS, "namespace", "groups")),
     "waypost": (8300, ()),
     "zookeeper": (2181, (*_ACCESS, "layout")),
@@ -139,7 +139,7 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
     for key, value in options.items():
         if key not in (known := ("name", "token-file", *own_options)):
             raise Invalid(f"Unknown {backend_type} option: {none_of(key, known)}", field=key)
-        if key in ("tls", "insecure") and value not in ("true", "false"):
+        if key in ("tls", "insecure", "flat") and value not in ("true", "false"):
             raise Invalid(f"The option must be {key}=true or {key}=false.", field=key)
         if key == "name" and not _NAME.fullmatch(value):
             raise Invalid(

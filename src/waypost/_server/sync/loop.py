@@ -82,6 +82,8 @@ class Sync:
         self._skipped: dict[Backend, dict[ServiceName, str]] = {}
         """The reason that was last logged for each service with skipped instances, by target."""
         self._writes: dict[Backend, asyncio.Timeout] = {}
+        self._synced: set[Backend] = set()
+        """The targets whose initial sync has finished."""
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
         """A callback that receives all current warnings whenever the warnings change."""
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
@@ -218,7 +220,7 @@ class Sync:
             asyncio.Event(),
         )
         undone: dict[ServiceName, list[SyncStep]] = {}
-        attempts, is_ready = (0, 0), False
+        attempts = (0, 0)
 
         def note(names: Iterable[ServiceName]) -> None:
             changed.update(names)
@@ -265,8 +267,8 @@ class Sync:
                     if step.action in ("hold", "skip"):
                         undone.setdefault(step.entry.instance.service, []).append(step)
                 self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
-            if not is_ready:
-                is_ready = True
+            if target not in self._synced:
+                self._synced.add(target)
                 if source is self._backends[0]:
                     self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
@@ -320,6 +322,11 @@ class Sync:
     def is_failing(self) -> bool:
         """Whether a registry is unreachable or rejects writes."""
         return any(topic in ("away", "write") for topic, _ in self._warnings)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the initial sync has finished in each direction, and the sync is not failing."""
+        return len(self._synced) == len(self._directions) and not self.is_failing
 
     def _warn_of_unreadable(self, backend: Backend) -> None:
         text = ""

@@ -1,4 +1,4 @@
-"""Tests for the choice of ports when reading and writing EndpointSlices."""
+"""Tests for the choice of names and ports when reading and writing EndpointSlices."""
 
 from itertools import permutations
 
@@ -15,7 +15,7 @@ from waypost.model import NO_PORT, Instance
 
 
 def backend_with(port_name: str = "") -> KubernetesBackend:
-    return KubernetesBackend(parse_location(f"kubernetes://h?port={port_name}"))
+    return KubernetesBackend(parse_location(f"kubernetes://h?flat=true&port={port_name}"))
 
 
 def slice_of(ports: list[EndpointPort], host: str = "192.0.2.1") -> EndpointSlice:
@@ -100,3 +100,29 @@ def test_instance_without_a_port_is_not_written() -> None:
 
     with pytest.raises(Invalid, match="requires a port"):
         backend_with().stored(copy_of(entry, "source", ""))
+
+
+def test_service_name_includes_the_namespace() -> None:
+    backend = KubernetesBackend(parse_location("kubernetes://h/shop"))
+
+    (entry,) = backend._read("web", [slice_of([port_of(":80")])])
+    copy = copy_of(entry, "source", "")
+
+    assert (entry.instance.service, entry.written_service) == ("shop/web", "web.shop")
+    assert backend.stored(copy).instance.service == "shop/web"
+    assert backend._slice_of(copy).metadata.labels["kubernetes.io/service-name"] == "web"
+
+
+@pytest.mark.parametrize("service", ["web", "pay/web", "shopping/web"])
+def test_service_of_another_namespace_is_not_written(service: str) -> None:
+    entry = BackendEntry("1", Instance(service, "1", "192.0.2.1", 80))
+
+    with pytest.raises(Invalid, match="outside the namespace shop"):
+        KubernetesBackend(parse_location("kubernetes://h/shop")).stored(copy_of(entry, "old", ""))
+
+
+def test_slice_cannot_name_another_namespace() -> None:
+    backend = backend_with()
+
+    assert backend._read("web.pay", [slice_of([port_of(":80")])]) == []
+    assert "not a Service name" in backend.unreadable["192.0.2.1"]

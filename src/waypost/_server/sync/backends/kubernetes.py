@@ -1,5 +1,7 @@
 """Sync instances to and from the EndpointSlices of one Kubernetes namespace, using lightkube.
 
+The Service NAME is the Waypost service NAMESPACE/NAME, or NAME with the option ``flat``.
+
 Each synced instance is written as a separate EndpointSlice, with its metadata in an annotation.
 Pods reach the instance through the Service with the same service name. The sync never creates or
 modifies that Service.
@@ -75,6 +77,7 @@ class KubernetesBackend(SingleWrites):
                 "Credentials require the address of the API server. Use kubernetes://HOST:PORT."
             )
         self._port_name = location.options.get("port", "")
+        self._prefix = "" if location.options.get("flat") == "true" else f"{self._namespace}/"
         self._client: AsyncClient
 
     def _config(self) -> KubeConfig:
@@ -142,12 +145,16 @@ class KubernetesBackend(SingleWrites):
         originals: list[EndpointSlice] = []
         for each in slices:
             with self.reading(_name_of(each)):
+                # Kubernetes does not check this label, and a dot would select another namespace.
+                if not _LABEL.fullmatch(service):
+                    raise Invalid(f"The label {_SERVICE} is not a Service name. Correct it.")
                 if MARK in _meta_of(each):
                     entries += self._copies_in(each)
                 elif each.endpoints:
                     originals.append(each)
         with self.reading(f"the Service {service}"):
-            entries += _originals_in(originals, self._port_name) if originals else ()
+            if originals:
+                entries += _originals_in(self._prefix + service, originals, self._port_name)
         return sorted(entries, key=lambda entry: entry.is_pickable)
 
     def _copies_in(self, found: EndpointSlice) -> list[BackendEntry]:
@@ -156,14 +163,21 @@ class KubernetesBackend(SingleWrites):
             raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
         # A sync with a different ``port`` option may have written the slice. The main port is last.
         port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
+        service = self._prefix + _service_of(found)
         return [
-            replace(_entry_of(found, each, port), key=_name_of(found))
+            replace(_entry_of(service, found, each, port), key=_name_of(found))
             for each in found.endpoints or ()
         ]
 
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
         instance = copy.instance
-        if instance.service == _API_SERVER or not _LABEL.fullmatch(instance.service):
+        if not instance.service.startswith(self._prefix):
+            raise Invalid(
+                f"The service is outside the namespace {self._namespace}. Add --service "
+                f"'{self._prefix}*', or ?flat=true to sync the services without a namespace."
+            )
+        service = instance.service.removeprefix(self._prefix)
+        if service == _API_SERVER or not _LABEL.fullmatch(service):
             raise Invalid("A Kubernetes Service name must be a DNS label other than 'kubernetes'.")
         address = ipaddress.ip_address(instance.host)
         if address.is_loopback or address.is_link_local or address.is_unspecified:
@@ -184,8 +198,8 @@ class KubernetesBackend(SingleWrites):
             metadata=ObjectMeta(
                 # Kubernetes does not allow changing the address type of an EndpointSlice. Include
                 # the IP version in the name, so that a change of version creates a new slice.
-                name=f"{instance.service}-v{address.version}-{digest(instance.id)}",
-                labels={_SERVICE: instance.service, _MANAGER: MARK},
+                name=f"{service}-v{address.version}-{digest(instance.id)}",
+                labels={_SERVICE: service, _MANAGER: MARK},
                 annotations={MARK: msgspec.json.encode(meta).decode()},
             ),
             addressType=f"IPv{address.version}",
@@ -220,7 +234,7 @@ def _refusals(accept: int = 0) -> Generator[None]:
             raise Rejected(str(error)) from None
 
 
-def _originals_in(slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
+def _originals_in(service: str, slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
     """Return an entry for each pod of a Service. A pod without a main port has a ``problem``."""
     offered = [port for each in slices for port in each.ports or () if port.port]
     try:
@@ -242,9 +256,11 @@ def _originals_in(slices: list[EndpointSlice], wanted: str) -> list[BackendEntry
             pod = _pod_of(endpoint)
             if port is None:
                 if pod not in families:
-                    entries.append(replace(_entry_of(each, endpoint, None), problem=problem))
+                    entries.append(
+                        replace(_entry_of(service, each, endpoint, None), problem=problem)
+                    )
             elif families.get(pod, each.addressType) == each.addressType:
-                entries.append(_entry_of(each, endpoint, port))
+                entries.append(_entry_of(service, each, endpoint, port))
             families.setdefault(pod, each.addressType)
     return entries
 
@@ -296,10 +312,12 @@ def _labeled(ports: dict[str, int]) -> dict[str, int]:
     return labeled
 
 
-def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int | None) -> BackendEntry:
+def _entry_of(
+    service: str, found: EndpointSlice, endpoint: Endpoint, port: int | None
+) -> BackendEntry:
     host = endpoint.addresses[0]
     name = f"{host}:{port}" if port else host
-    instance = read_instance(_service_of(found), name, host, port or NO_PORT, _meta_of(found))
+    instance = read_instance(service, name, host, port or NO_PORT, _meta_of(found))
     ports = {name: number for name, number in _ports_of(found).items() if name}
     instance = replace(instance, zone=endpoint.zone or "", ports=ports)
     return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))
