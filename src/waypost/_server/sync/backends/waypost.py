@@ -1,7 +1,7 @@
 """Sync instances to and from Waypost, using the native protocol.
 
-The backend watches all services and writes in batches. The watch only returns the registry's own
-instances, not those of other sites.
+The backend watches all services that its token may resolve, and writes in batches. The watch only
+returns the registry's own instances, not those of other sites.
 
 Synced instances have no lease, so they remain registered if the sync stops. They also have no
 health checks, so the registry never connects to them.
@@ -10,7 +10,6 @@ health checks, so the registry never connects to them.
 import asyncio
 import os
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -31,11 +30,12 @@ from waypost._protocol.commands import (
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.sync.backend import TIMEOUT_S, Backend
 from waypost._server.sync.entries import MARK, BackendEntry
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
-from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
+from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstance, UnknownService
 from waypost.model import (
     Change,
     Health,
@@ -96,7 +96,8 @@ class WaypostBackend(Backend):
             )
             # A watch request produces events but no response, so this future completes only if the
             # watch fails.
-            watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("", rule=True)))
+            request = wire.encode(wire.Watch("", partial=True, rule=True))
+            watch = connection.start_request(wire.WATCH, request)
             try:
                 while not watch.done():
                     await self._confirm_freshness()
@@ -115,9 +116,16 @@ class WaypostBackend(Backend):
         """
         # Only the barrier matters, and a filter for this state never depends on a remote site.
         request = wire.encode(wire.Resolve(MARK, Query("starting"), "linearizable"))
-        with suppress(Denied):
-            async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
+            try:
                 await self._connection.request(wire.RESOLVE, request)
+            except Denied:  # The token covers only some services.
+                status = wire.decode_status(await self._connection.request(wire.STATUS))
+                # A node on a slow etcd has old data too, but it still accepts writes.
+                if status.age_ms > CUT_OFF_MS and not status.writable:
+                    raise Unavailable(
+                        f"Node {status.node} has lost quorum. Check 'waypost status'."
+                    ) from None
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
         if kind == wire.RULES:
