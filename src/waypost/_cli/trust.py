@@ -108,10 +108,11 @@ def add(
 ) -> int | None:
     """Add the trust rule NAME, and print the connection string for its workloads.
 
-    Without --resolve, the workloads can resolve all services. The command warns if the node cannot
-    load the issuer's keys, but still adds the rule.
+    Without --resolve, the workloads can resolve all services, unless --agent is the only grant. The
+    command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
+    if not (grants.agent and grants == Grants(agent=grants.agent)):
+        grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
     required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
         name,

@@ -51,9 +51,12 @@ def _parsed(content: bytes) -> Any:
 
 def _tls_context(rule: TrustRule) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=rule.ca_file or None)
+        context = ssl.create_default_context(cafile=rule.ca_file or None)
     except OSError as error:  # The error does not name the file.
         raise ValueError(f"{rule.ca_file} cannot be loaded: {error.strerror}") from None
+    # Python 3.13 would reject the CA of an older Kubernetes cluster, which lacks X.509 extensions.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def _headers(rule: TrustRule) -> dict[str, str]:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import ssl
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.features.access import issuers
-from waypost._server.features.access.key_documents import proxy_for
+from waypost._server.features.access.key_documents import _tls_context, proxy_for
 
 
 class Site:
@@ -71,6 +72,14 @@ async def test_redirect_is_followed_only_within_its_origin(site: Site, tmp_path:
     assert "another origin" in await failure_of(jwks_url=f"{site.url}/far", **rule)
     assert site.requests[-1].startswith("GET /far")
     assert "too often" in await failure_of(jwks_url=f"{site.url}/loop")
+
+
+def test_ca_needs_no_modern_extensions(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default since Python 3.13.
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
+
+    assert not _tls_context(RULE).verify_flags & ssl.VERIFY_X509_STRICT
 
 
 async def test_wrong_issuer_is_quoted(site: Site) -> None:
