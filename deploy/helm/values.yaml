@@ -3,7 +3,20 @@ image:
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
+  # Optional, such as "sha256:...".
+  digest: ""
+  pullPolicy: ""
+  # Such as [{name: my-secret}].
   pullSecrets: []
+
+# Labels for all objects and pods, and annotations for all objects.
+commonLabels: {}
+commonAnnotations: {}
+
+# The nodes' certificate covers the names of their Service in this DNS domain.
+clusterDomain: cluster.local
+# More names for the certificate, such as that of a load balancer.
+publicNames: []
 
 # The number of nodes, from 3 to 9. With etcd, any number works. Change it with "helm upgrade",
 # because "kubectl scale" does not remove members from the cluster.
@@ -17,14 +30,69 @@ existingSecret: ""
 # Start the pods without their nodes, so that you can restore a backup or recover from quorum loss.
 maintenance: false
 
-# More options for "waypost serve", such as ["--check-allow", "10.0.0.0/8"].
-extraArgs: []
+# The following settings apply to all pods. The sections "agents", "sync" and "jobs" accept the same
+# keys, where a map is merged with the map here, and any other value replaces the value here.
+podAnnotations: {}
+podLabels: {}
+# The two defaults meet the Pod Security level "restricted". Set a field to null to remove it.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+priorityClassName: ""
+tolerations: []
+dnsConfig: {}
+# Agents run on every machine, so they use only agents.nodeSelector.
+nodeSelector: {}
+
+# The following settings apply only to the nodes. The sections "agents", "sync" and "jobs" accept the
+# same keys for their own pods, except that Jobs have no extraArgs.
 resources:
   requests: {cpu: 500m, memory: 512Mi}
-nodeSelector: {}
-tolerations: []
+# More options for the command, such as ["--check-allow", "10.0.0.0/8"].
+extraArgs: []
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+initContainers: []
+extraContainers: []
+affinity: {}
+# A constraint without a labelSelector selects the pods of its own workload.
+topologySpreadConstraints:
+  - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}
+
 # Require a different machine for each node. Disable this only in a test cluster.
 antiAffinity: true
+
+service:
+  # For clients outside Kubernetes, also set publicNames and networkPolicy.clients.
+  type: ClusterIP
+  annotations: {}
+
+serviceAccount:
+  # For the service account of the nodes.
+  annotations: {}
+
+networkPolicy:
+  # Close all ports of the chart's pods, except to each other and to the following peers.
+  enabled: true
+  # The peers that may reach the nodes. The default is all pods. Clients outside Kubernetes and pods
+  # with hostNetwork need an entry such as {ipBlock: {cidr: 10.0.0.0/16}}.
+  clients:
+    - namespaceSelector: {}
+  # The peers that may reach the agents.
+  agentClients:
+    - namespaceSelector: {}
+  # More ingress rules for all pods, such as [{ports: [{port: 8503}]}].
+  extraIngress: []
 
 storage:
   size: 10Gi
@@ -38,14 +106,21 @@ etcd:
   tlsSecret: ""
 
 sync:
-  # Copy the Services of these namespaces into the registry.
+  # Copy the Services of these namespaces into the registry, as NAMESPACE/NAME. Each gets one pod.
   namespaces: []
+  resources:
+    requests: {cpu: 50m, memory: 96Mi}
 
 agents:
-  # Run an agent on every machine.
+  # Run an agent on every machine. This needs Kubernetes 1.30 or later.
   enabled: false
-  # The name of a Secret with the output of "waypost allow agents --agent '*'" in the key "token".
-  tokenSecret: ""
+  # The networks from which agents accept tokens, without TLS. Set this to your pod network.
+  tokensFrom: [10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
+  resources:
+    requests: {cpu: 50m, memory: 96Mi}
+
+# The Jobs that set the trust rules of agents and syncs, remove members and initialize etcd.
+jobs:
   resources:
     requests: {cpu: 50m, memory: 96Mi}
 

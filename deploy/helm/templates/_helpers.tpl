@@ -8,8 +8,34 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{- define "waypost.agentLabels" -}}
+{{ include "waypost.labels" . }}
+app.kubernetes.io/component: agent
+{{- end }}
+
+{{/* The metadata of an object. The keys "labels" and "annotations" are optional. */}}
+{{- define "waypost.metadata" -}}
+{{- $values := .root.Values -}}
+name: {{ quote .name }}
+labels: {{ merge (include "waypost.labels" .root | fromYaml) (.labels | default dict) ($values.commonLabels | default dict) | toJson }}
+{{- with merge (dict) (.annotations | default dict) ($values.commonAnnotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* A string or an integer as text. Helm would print a large integer as 1e+06. */}}
+{{- define "waypost.text" -}}
+{{ if kindIs "string" . }}{{ . }}{{ else }}{{ int64 . }}{{ end }}
+{{- end }}
+
 {{- define "waypost.host" -}}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/* The names under which pods reach the Service "name", separated by commas. */}}
+{{- define "waypost.serviceNames" -}}
+{{- $full := printf "%s.%s" .name .root.Release.Namespace -}}
+{{ .name }},{{ $full }},{{ $full }}.svc,{{ $full }}.svc.{{ .root.Values.clusterDomain }}
 {{- end }}
 
 {{- define "waypost.memberDomain" -}}
@@ -38,33 +64,99 @@ app.kubernetes.io/component: node
   secret: {secretName: {{ .Values.existingSecret | default .Release.Name | quote }}, defaultMode: 288}
 {{- end }}
 
-{{/* The settings of every pod. They meet the Pod Security level "restricted". */}}
-{{- define "waypost.pod" -}}
-# A Service named waypost would otherwise set variables such as WAYPOST_PORT.
-enableServiceLinks: false
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-tolerations: {{ toJson .Values.tolerations }}
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+{{/* The pod of a Job that runs jobs.py with "args", as the service account "account". */}}
+{{- define "waypost.adminJob" -}}
+serviceAccountName: {{ .account }}
+restartPolicy: Never
+containers:
+  - name: {{ .component }}
+    command: [python, -c, {{ .root.Files.Get "jobs.py" | toJson }}, {{ .component }}]
+    args: {{ toJson .args }}
+    env:
+      - {name: WAYPOST, value: {{ include "waypost.seeds" .root | quote }} }
+    volumeMounts:
+      - {name: secret, mountPath: /etc/waypost, readOnly: true}
+volumes: {{- include "waypost.secretVolume" .root | nindent 2 }}
 {{- end }}
 
-{{- define "waypost.container" -}}
-image: "{{ required "The image is not set. Set image.repository." .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{/* The trust rule of the sync for a namespace. A rule's name has at most 32 characters. */}}
+{{- define "waypost.syncRule" -}}
+helm-sync-{{ if gt (len .) 22 }}{{ trunc 13 . }}-{{ sha256sum . | trunc 8 }}{{ else }}{{ . }}{{ end }}
 {{- end }}
 
-{{- define "waypost.scaleDownMetadata" -}}
-name: {{ .Release.Name }}-scale-down
-labels: {{- include "waypost.labels" . | nindent 2 }}
-annotations:
-  helm.sh/hook: pre-upgrade,pre-rollback
-  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{/* The files "token" and "server", with which a pod logs in under the trust rule "rule". */}}
+{{- define "waypost.loginVolume" -}}
+- name: login
+  projected:
+    defaultMode: 288
+    sources:
+      # The kubelet renews the token when a fifth of this time is left, so logins outlast an outage
+      # of the API server by four hours or more. No other rule has this audience.
+      - serviceAccountToken: {path: token, audience: {{ include "waypost.host" .root }}, expirationSeconds: 86400}
+      - configMap:
+          name: {{ .root.Release.Name }}-logins
+          items: [{key: {{ .rule }}, path: server}]
+{{- end }}
+
+{{/*
+A pod template with the user's settings. The arguments are:
+
+  root       the chart's context
+  component  the value of the label app.kubernetes.io/component
+  labels     further labels that select the pods (optional)
+  settings   the workload's section of the values
+  spec       the name of the template for the workload's own part of the pod's spec, which receives
+             these arguments too
+*/}}
+{{- define "waypost.podTemplate" -}}
+{{- $values := .root.Values }}
+{{- $inherited := pick $values "podAnnotations" "podLabels" "podSecurityContext" "securityContext" "priorityClassName" "tolerations" "dnsConfig" "nodeSelector" }}
+{{- if eq .component "agent" }}
+{{- $inherited = omit $inherited "nodeSelector" }}
+{{- end }}
+{{- $settings := mergeOverwrite (deepCopy $inherited) (deepCopy .settings) }}
+{{- $selector := merge (include "waypost.labels" .root | fromYaml) (dict "app.kubernetes.io/component" .component) (.labels | default dict) }}
+{{- $spec := include .spec . | fromYaml }}
+{{- with $spec.Error }}{{ fail . }}{{ end }}
+
+{{- $container := first $spec.containers }}
+{{- $image := required "The image is not set. Set image.repository." $values.image.repository }}
+{{- $image = printf "%s:%s" $image (include "waypost.text" ($values.image.tag | default .root.Chart.AppVersion)) }}
+{{- with $values.image.digest }}{{ $image = printf "%s@%s" $image . }}{{ end }}
+{{- range $key, $value := dict "image" $image "imagePullPolicy" $values.image.pullPolicy "resources" $settings.resources "securityContext" $settings.securityContext }}
+{{- if $value }}{{ $_ := set $container $key $value }}{{ end }}
+{{- end }}
+{{- $arguments := list }}
+{{- range $settings.extraArgs }}{{ $arguments = append $arguments (include "waypost.text" .) }}{{ end }}
+{{- range $key, $extra := dict "args" $arguments "env" $settings.extraEnv "envFrom" $settings.extraEnvFrom "volumeMounts" $settings.extraVolumeMounts }}
+{{- if $extra }}{{ $_ := set $container $key (concat (get $container $key | default list) $extra) }}{{ end }}
+{{- end }}
+
+{{- range $key, $extra := dict "volumes" $settings.extraVolumes "initContainers" $settings.initContainers "containers" $settings.extraContainers }}
+{{- if $extra }}{{ $_ := set $spec $key (concat (get $spec $key | default list) $extra) }}{{ end }}
+{{- end }}
+{{- $spread := list }}
+{{- range $settings.topologySpreadConstraints }}
+{{- $spread = append $spread (ternary . (merge (dict "labelSelector" (dict "matchLabels" $selector)) .) (hasKey . "labelSelector")) }}
+{{- end }}
+{{- $affinity := $settings.affinity | default dict }}
+{{- if and (eq .component "node") $values.antiAffinity }}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $selector) }}
+{{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $key (append (dig "podAntiAffinity" $key list $affinity) $term))) }}
+{{- end }}
+{{- $fields := dict "affinity" $affinity "topologySpreadConstraints" $spread "imagePullSecrets" $values.image.pullSecrets "securityContext" $settings.podSecurityContext }}
+{{- range $key, $value := merge $fields (pick $settings "priorityClassName" "tolerations" "nodeSelector" "dnsConfig") }}
+{{- if $value }}{{ $_ := set $spec $key $value }}{{ end }}
+{{- end -}}
+
+metadata:
+  labels: {{ merge (dict) $selector ($settings.podLabels | default dict) ($values.commonLabels | default dict) | toJson }}
+  {{- with $settings.podAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  # A Service named waypost would otherwise set variables such as WAYPOST_PORT.
+  enableServiceLinks: false
+  {{- toYaml $spec | nindent 2 }}
 {{- end }}

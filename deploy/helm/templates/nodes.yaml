@@ -1,14 +1,81 @@
+{{- define "waypost.nodePod" -}}
+{{- with .root }}
 {{- $name := .Release.Name }}
 {{- $etcd := .Values.etcd }}
 {{- $domain := include "waypost.memberDomain" . }}
-{{- if and (not $etcd.endpoints) (or (lt (int .Values.replicas) 3) (gt (int .Values.replicas) 9)) }}
+serviceAccountName: {{ $name }} # The nodes fetch the keys for logins with its token.
+containers:
+  - name: waypost
+    {{- if .Values.maintenance }}
+    command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
+    {{- else if $etcd.endpoints }}
+    command: [waypost, serve]
+    {{- else }}
+    # The first three pods bootstrap the cluster, and the others join it. The command does not
+    # depend on the number of replicas, so scaling restarts no pod.
+    command:
+      - sh
+      - -c
+      - |
+        case "$POD" in
+          *-[012]) exec waypost serve "$@" --cluster {{ range $i := until 3 }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}={{ $name }}-{{ $i }}.{{ $domain }}:8300{{ end }} ;;
+          *) exec waypost serve "$@" --join {{ include "waypost.seeds" . }} ;;
+        esac
+      - waypost
+    {{- end }}
+    args:
+      - --name=$(POD)
+      - --advertise=$(POD).{{ $domain }}:8300
+      - --public-name={{ include "waypost.serviceNames" (dict "root" . "name" $name) }}{{ range .Values.publicNames }},{{ . }}{{ end }}
+      - --secret-file=/etc/waypost/secret
+      {{- if $etcd.endpoints }}
+      {{- include "waypost.etcdOptions" . | nindent 6 }}
+      {{- else }}
+      - --backup-dir=/var/lib/waypost/backups
+      {{- end }}
+    env:
+      - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+      {{- if $etcd.endpoints }}
+      - {name: WAYPOST_SERVE_DATA_DIR, value: ""} # Overrides the image's default.
+      {{- end }}
+    ports:
+      - {name: native, containerPort: 8300}
+      - {name: https, containerPort: 8501}
+    {{- if not .Values.maintenance }}
+    # Probe port 8300, because a new node opens no other port until the cluster has formed.
+    startupProbe: {tcpSocket: {port: 8300}, periodSeconds: 2, failureThreshold: 300}
+    livenessProbe: {tcpSocket: {port: 8300}, timeoutSeconds: 5, failureThreshold: 6}
+    # Cluster DNS caches a pod's old address for up to 30 s. The delay keeps an update or a drain
+    # from stopping the next pod before all nodes and clients can reach this one.
+    readinessProbe: {httpGet: {path: /readyz, port: 8500}, initialDelaySeconds: 35, periodSeconds: 2}
+    {{- end }}
+    volumeMounts:
+      - {name: data, mountPath: /var/lib/waypost}
+      - {name: tmp, mountPath: /tmp}
+      - {name: secret, mountPath: /etc/waypost, readOnly: true}
+      {{- if $etcd.tlsSecret }}
+      - {name: etcd, mountPath: /etc/etcd, readOnly: true}
+      {{- end }}
+volumes:
+  {{- include "waypost.secretVolume" . | nindent 2 }}
+  - {name: tmp, emptyDir: {}}
+  {{- if $etcd.tlsSecret }}
+  - {name: etcd, secret: {secretName: {{ quote $etcd.tlsSecret }}, defaultMode: 288}}
+  {{- end }}
+  {{- if $etcd.endpoints }}
+  - {name: data, emptyDir: {}}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- $name := .Release.Name }}
+{{- $metadata := include "waypost.metadata" (dict "root" . "name" $name) }}
+{{- if and (not .Values.etcd.endpoints) (or (lt (int .Values.replicas) 3) (gt (int .Values.replicas) 9)) }}
 {{- fail "A cluster has 3 to 9 members. Change replicas, or set etcd.endpoints." }}
 {{- end }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-members
-  labels: {{- include "waypost.nodeLabels" . | nindent 4 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-members" $name) "labels" (include "waypost.nodeLabels" . | fromYaml)) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # Members must reach each other before they can become ready.
@@ -19,10 +86,9 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}
-  labels: {{- include "waypost.labels" . | nindent 4 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" $name "annotations" .Values.service.annotations) | nindent 2 }}
 spec:
+  type: {{ .Values.service.type }}
   selector: {{- include "waypost.nodeLabels" . | nindent 4 }}
   ports:
     - {name: native, port: 8300}
@@ -32,9 +98,7 @@ spec:
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ $name }}
-  labels: {{- include "waypost.labels" . | nindent 4 }}
+metadata: {{- $metadata | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
@@ -42,105 +106,19 @@ spec:
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ $name }}
-  labels: {{- include "waypost.labels" . | nindent 4 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" $name "annotations" .Values.serviceAccount.annotations) | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels: {{- include "waypost.labels" . | nindent 4 }}
+metadata: {{- $metadata | nindent 2 }}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}
   podManagementPolicy: Parallel # A new cluster needs its first three members to bootstrap.
   selector:
     matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "waypost.nodeLabels" . | nindent 8 }}
-    spec:
-      {{- include "waypost.pod" . | nindent 6 }}
-      serviceAccountName: {{ $name }} # Sync and trust rules use its token.
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      {{- if .Values.antiAffinity }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "waypost.nodeLabels" . | nindent 18 }}
-      {{- end }}
-      containers:
-        - name: waypost
-          {{- include "waypost.container" . | nindent 10 }}
-          {{- if .Values.maintenance }}
-          command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
-          {{- else if $etcd.endpoints }}
-          command: [waypost, serve]
-          {{- else }}
-          # The first three pods bootstrap the cluster, and the others join it. The command does
-          # not depend on the number of replicas, so scaling restarts no pod.
-          command:
-            - sh
-            - -c
-            - |
-              case "$POD" in
-                *-[012]) exec waypost serve "$@" --cluster {{ range $i := until 3 }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}={{ $name }}-{{ $i }}.{{ $domain }}:8300{{ end }} ;;
-                *) exec waypost serve "$@" --join {{ include "waypost.seeds" . }} ;;
-              esac
-            - waypost
-          {{- end }}
-          args:
-            - --name=$(POD)
-            - --advertise=$(POD).{{ $domain }}:8300
-            - --public-name={{ include "waypost.host" . }}
-            - --secret-file=/etc/waypost/secret
-            {{- if $etcd.endpoints }}
-            {{- include "waypost.etcdOptions" . | nindent 12 }}
-            {{- else }}
-            - --backup-dir=/var/lib/waypost/backups
-            {{- end }}
-            {{- range .Values.sync.namespaces }}
-            - --sync-from=kubernetes:///{{ . }}
-            {{- end }}
-            {{- range .Values.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            {{- if $etcd.endpoints }}
-            - {name: WAYPOST_SERVE_DATA_DIR, value: ""} # Overrides the image's default.
-            {{- end }}
-          ports:
-            - {name: native, containerPort: 8300}
-            - {name: https, containerPort: 8501}
-          {{- if not .Values.maintenance }}
-          # Probe port 8300, because a new node opens no other port until the cluster has formed.
-          startupProbe: {tcpSocket: {port: 8300}, periodSeconds: 2, failureThreshold: 300}
-          livenessProbe: {tcpSocket: {port: 8300}, timeoutSeconds: 5, failureThreshold: 6}
-          # Cluster DNS caches a pod's old address for up to 30 s. The delay keeps an update or a
-          # drain from stopping the next pod before all nodes and clients can reach this one.
-          readinessProbe: {httpGet: {path: /readyz, port: 8500}, initialDelaySeconds: 35, periodSeconds: 2}
-          {{- end }}
-          resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/waypost}
-            - {name: tmp, mountPath: /tmp}
-            - {name: secret, mountPath: /etc/waypost, readOnly: true}
-            {{- if $etcd.tlsSecret }}
-            - {name: etcd, mountPath: /etc/etcd, readOnly: true}
-            {{- end }}
-      volumes:
-        {{- include "waypost.secretVolume" . | nindent 8 }}
-        - {name: tmp, emptyDir: {}}
-        {{- if $etcd.tlsSecret }}
-        - {name: etcd, secret: {secretName: {{ quote $etcd.tlsSecret }}, defaultMode: 288}}
-        {{- end }}
-  {{- if $etcd.endpoints }}
-        - {name: data, emptyDir: {}}
-  {{- else }}
+  template: {{- include "waypost.podTemplate" (dict "root" . "component" "node" "settings" (omit .Values "global") "spec" "waypost.nodePod") | nindent 4 }}
+  {{- if not .Values.etcd.endpoints }}
   # Set no retention policy, or "kubectl scale --replicas=0" would delete all data. The scale-down
   # hook deletes the volumes of removed members.
   volumeClaimTemplates:

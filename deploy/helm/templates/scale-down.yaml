@@ -5,14 +5,16 @@
 {{- $pods = append $pods (printf "%s-%d" $.Release.Name .) }}
 {{- end }}
 {{- if $pods }}
+{{- $hook := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $metadata := include "waypost.metadata" (dict "root" . "name" $name "annotations" $hook) }}
 # All four objects are hooks, because Argo CD runs the Job before it has installed anything else.
 apiVersion: v1
 kind: ServiceAccount
-metadata: {{- include "waypost.scaleDownMetadata" . | nindent 2 }}
+metadata: {{- $metadata | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "waypost.scaleDownMetadata" . | nindent 2 }}
+metadata: {{- $metadata | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
@@ -24,34 +26,16 @@ rules:
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: {{- include "waypost.scaleDownMetadata" . | nindent 2 }}
+metadata: {{- $metadata | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }
 ---
 apiVersion: batch/v1
 kind: Job
-metadata: {{- include "waypost.scaleDownMetadata" . | nindent 2 }}
-    helm.sh/hook-weight: "1"
+metadata: {{- include "waypost.metadata" (dict "root" . "name" $name "annotations" (merge (dict "helm.sh/hook-weight" "1") $hook)) | nindent 2 }}
 spec:
   backoffLimit: 2
-  template:
-    spec:
-      {{- include "waypost.pod" . | nindent 6 }}
-      serviceAccountName: {{ $name }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      restartPolicy: Never
-      containers:
-        - name: scale-down
-          {{- include "waypost.container" . | nindent 10 }}
-          command: [python, -c, {{ .Files.Get "scale_down.py" | toJson }}]
-          args: {{ toJson $pods }}
-          env:
-            - {name: WAYPOST, value: {{ include "waypost.seeds" . | quote }} }
-          resources: {requests: {cpu: 50m, memory: 96Mi}}
-          volumeMounts:
-            - {name: secret, mountPath: /etc/waypost, readOnly: true}
-      volumes:
-        {{- include "waypost.secretVolume" . | nindent 8 }}
+  template: {{- include "waypost.podTemplate" (dict "root" . "component" "scale-down" "settings" .Values.jobs "spec" "waypost.adminJob" "account" $name "args" $pods) | nindent 4 }}
 {{- end }}
 {{- end }}

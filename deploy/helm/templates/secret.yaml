@@ -2,11 +2,8 @@
 {{- $existing := lookup "v1" "Secret" .Release.Namespace .Release.Name }}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "waypost.labels" . | nindent 4 }}
-  # The volumes outlive the release, and their nodes cannot start with another secret.
-  annotations: {helm.sh/resource-policy: keep}
+# The volumes outlive the release, and their nodes cannot start with another secret.
+metadata: {{- include "waypost.metadata" (dict "root" . "name" .Release.Name "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 data:
   secret: {{ dig "data" "secret" (randBytes 32 | sha256sum | b64enc) $existing }}
 {{- end }}

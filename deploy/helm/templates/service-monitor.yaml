@@ -2,9 +2,7 @@
 {{- $secret := required "Prometheus needs a token. Set serviceMonitor.secret." .Values.serviceMonitor.secret }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{ merge (include "waypost.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" .Release.Name "labels" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   jobLabel: app.kubernetes.io/name # The alerts expect the job "waypost".
   selector:

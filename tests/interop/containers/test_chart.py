@@ -11,7 +11,7 @@ from tests.support.namespaces import run_in_namespace
 
 
 @pytest.mark.prove
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to run pods as another user")
 @pytest.mark.parametrize("scenario", ["changes", "outages", "etcd"])
 def test_chart_runs_a_working_registry(

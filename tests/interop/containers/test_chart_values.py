@@ -1,0 +1,210 @@
+"""Tests for the objects that the Helm chart renders from its values."""
+
+import json
+import subprocess
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.support.downloads import from_conda
+from tests.support.paths import ROOT
+
+CHART = ROOT / "deploy/helm"
+ADD_ONS = {"agents": {"enabled": True}, "sync": {"namespaces": ["shop"]}}
+SECTIONS = {
+    "agents": ["agent"],
+    "sync": ["sync"],
+    "jobs": ["trust", "scale-down", "etcd-init"],
+    "": ["node"],
+}
+"""The components that each section of the values configures."""
+COMPONENT = "app.kubernetes.io/component"
+
+
+def helm_template(values: dict[str, Any], *options: str) -> subprocess.CompletedProcess[str]:
+    command = [from_conda("helm", "kubernetes-helm"), "template", "waypost", str(CHART)]
+    command += ["--namespace=registry", "--set=image.repository=w", "--values=-", *options]
+    return subprocess.run(
+        command, input=json.dumps(values), capture_output=True, text=True, check=False
+    )
+
+
+def render(values: dict[str, Any], *options: str) -> list[Any]:
+    result = helm_template(values, *options)
+    assert result.returncode == 0, result.stderr
+    return list(filter(None, yaml.safe_load_all(result.stdout)))
+
+
+def pods_of(objects: list[Any]) -> dict[str, Any]:
+    pods = [each["spec"]["template"] for each in objects if "template" in each.get("spec", {})]
+    return {pod["metadata"]["labels"][COMPONENT]: pod for pod in pods}
+
+
+def all_pods(values: dict[str, Any]) -> dict[str, Any]:
+    """Return the pod of every component, although no release has all of them."""
+    options = "--set=agents.enabled=true,sync.namespaces={shop}"
+    with_etcd = render(values, options, "--set=etcd.endpoints={https://etcd.invalid}")
+    return pods_of(with_etcd) | pods_of(render(values, options))
+
+
+def marked_settings(section: str) -> dict[str, Any]:
+    """Return a value for every setting of a workload. Each contains ``mark-`` and its key."""
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    settings: dict[str, Any] = {}
+    for key, rule in schema["properties"]["jobs"]["properties"].items():
+        mark = f"mark-{key}"
+        shapes = {
+            "string": mark,
+            "#/definitions/objects": [{"name": mark}],
+            "#/definitions/resources": {"limits": {"cpu": mark}},
+            "#/definitions/affinity": {"nodeAffinity": {"name": mark}},
+        }
+        settings[key] = shapes.get(rule.get("type") or rule["$ref"], {"name": mark})
+    return settings if section == "jobs" else settings | {"extraArgs": ["mark-extraArgs"]}
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_every_setting_reaches_only_its_pods(section: str) -> None:
+    settings = marked_settings(section)
+    inherited = {"podAnnotations", "podLabels", "podSecurityContext", "securityContext"}
+    inherited |= {"priorityClassName", "tolerations", "dnsConfig", "nodeSelector"}
+
+    pods = all_pods({section: settings} if section else settings)
+
+    assert sorted(pods) == sorted(name for names in SECTIONS.values() for name in names)
+    for component, pod in pods.items():
+        expected = set() if section else inherited - {"nodeSelector" * (component == "agent")}
+        if component in SECTIONS[section]:
+            expected = set(settings)
+        assert {key for key in settings if f'"mark-{key}"' in json.dumps(pod)} == expected
+
+
+def test_section_overrides_inherited_settings() -> None:
+    agents = {"securityContext": {"readOnlyRootFilesystem": False}, "tolerations": []}
+    values = {"podSecurityContext": {"runAsUser": None}, "tolerations": [{"key": "pool"}]}
+
+    pods = all_pods(values | {"agents": agents})
+
+    for component, pod in pods.items():
+        context = pod["spec"]["containers"][0]["securityContext"]
+        assert context["readOnlyRootFilesystem"] == (component != "agent")
+        assert context["allowPrivilegeEscalation"] is False
+        assert ("tolerations" in pod["spec"]) == (component != "agent")
+        assert "runAsUser" not in pod["spec"]["securityContext"]
+
+
+def test_nodes_spread_over_zones_and_machines() -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    values = {"affinity": {"podAntiAffinity": {required: [{"topologyKey": "rack"}]}}}
+
+    pod = pods_of(render(values))["node"]
+
+    (spread,) = pod["spec"]["topologySpreadConstraints"]
+    assert spread["topologyKey"] == "topology.kubernetes.io/zone"
+    assert spread["labelSelector"] == {"matchLabels": pod["metadata"]["labels"]}
+    terms = pod["spec"]["affinity"]["podAntiAffinity"][required]
+    assert [term["topologyKey"] for term in terms] == ["rack", "kubernetes.io/hostname"]
+
+
+def test_common_settings_reach_every_object() -> None:
+    values = {
+        "commonLabels": {"team": "a"},
+        "commonAnnotations": {"owner": "b"},
+        "image": {"tag": 20260101, "digest": "sha256:0", "pullPolicy": "Always"},
+        "serviceMonitor": {"enabled": True, "secret": "prometheus"},
+    }
+
+    objects = render(values | ADD_ONS)
+
+    for each in objects:
+        metadata = each["metadata"]
+        assert (metadata["labels"]["team"], metadata["annotations"]["owner"]) == ("a", "b")
+    for pod in pods_of(objects).values():
+        (container,) = pod["spec"]["containers"]
+        assert pod["metadata"]["labels"]["team"] == "a"
+        assert container["image"] == "w:20260101@sha256:0"
+        assert container["imagePullPolicy"] == "Always"
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [
+        ("podAnotations.a=b", "podAnotations"),
+        ("agents.tokenSecret=agents", "tokenSecret"),
+        ("sync.replicas=2", "replicas"),
+        ("jobs.extraArgs={-v}", "extraArgs"),
+        ("resources.cpu=1", "cpu"),
+        (r"podLabels.app\.kubernetes\.io/component=a", "component"),
+        ("sync.namespaces={*}", "namespaces"),
+    ],
+)
+def test_unknown_or_invalid_value_is_refused(setting: str, error: str) -> None:
+    result = helm_template({}, f"--set={setting}")
+
+    assert (result.returncode, error in result.stderr) == (1, True)
+
+
+def test_agents_need_tokens_that_name_their_machine() -> None:
+    assert "1.30" in helm_template(ADD_ONS, "--kube-version=1.29.0").stderr
+    assert helm_template({}, "--kube-version=1.29.0").returncode == 0
+
+
+def test_certificate_covers_the_configured_names() -> None:
+    pod = pods_of(render({"clusterDomain": "example.org", "publicNames": ["lb.example.com"]}))
+
+    (names,) = [word for word in pod["node"]["spec"]["containers"][0]["args"] if "public" in word]
+
+    assert names.split(",")[-2:] == ["waypost.registry.svc.example.org", "lb.example.com"]
+
+
+def test_only_nodes_and_jobs_get_the_cluster_secret() -> None:
+    holders = {name for name, pod in all_pods({}).items() if "secretName" in json.dumps(pod)}
+
+    assert holders == {"node", "trust", "scale-down"}
+
+
+def test_long_namespaces_get_distinct_valid_rules() -> None:
+    pod = pods_of(render({"sync": {"namespaces": ["a" * 22, "a" * 62, "a" * 63]}}))["trust"]
+
+    rules = json.loads(pod["spec"]["containers"][0]["args"][0])["rules"]
+
+    assert list(map(len, rules)) == [32, 32, 32]
+
+
+def open_ports(objects: list[Any], sender: dict[str, str], component: str) -> set[int]:
+    """Return the ports of a component that the policies open to a pod with the given labels."""
+
+    def selects(selector: Any, labels: dict[str, str]) -> bool:
+        return bool(selector.get("matchLabels", {}).items() <= labels.items())
+
+    labels = pods_of(objects)[component]["metadata"]["labels"]
+    policies = [each["spec"] for each in objects if each["kind"] == "NetworkPolicy"]
+    policies = [each for each in policies if selects(each["podSelector"], labels)]
+    assert policies, "Without a policy, all ports are open."
+    return {
+        port["port"]
+        for policy in policies
+        for rule in policy.get("ingress", ())
+        if any(selects(peer.get("podSelector", {}), sender) for peer in rule.get("from") or [{}])
+        for port in rule["ports"]
+    }
+
+
+def test_policies_open_only_the_client_ports() -> None:
+    objects = render(ADD_ONS)
+
+    ports = {name: open_ports(objects, {}, name) for name in pods_of(objects)}
+
+    assert {name: each for name, each in ports.items() if each} == {
+        "node": {8300, 8501, 8600},
+        "agent": {8500, 8600},
+    }
+
+
+def test_own_pods_reach_the_nodes_without_any_client() -> None:
+    objects = render(ADD_ONS | {"networkPolicy": {"clients": [], "agentClients": []}})
+
+    for name, pod in pods_of(objects).items():
+        assert open_ports(objects, pod["metadata"]["labels"], "node") == {8300}
+        assert open_ports(objects, {}, name) == set()
