@@ -328,7 +328,7 @@ async def test_invalid_jwt_is_an_outage_until_its_rule_is_removed(
 
     file.write_text(signed(nbf=time.time() + 600))
     async with running(connection_string_for(server, f"jwt:{file}"), data_dir=tmp_path) as agent:
-        await wait_until(lambda: "is invalid" in agent.agent.session.problem, "the login fails")
+        await wait_until(lambda: "future" in agent.agent.session.problem, "the login fails")
         await look_up(agent, token)
         await administer(server, "distrust", RULE.name)
         await wait_until(lambda: not list(agent.agent._lookups.cache), "the cache is empty")
