@@ -12,6 +12,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, subject
 from tests.support.waiting import wait_until
 from waypost._server.api.consul import blocking_queries
+from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
 from waypost._server.registry.auth import limits
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED, Ledger, Limits, Usage
@@ -169,6 +170,17 @@ async def test_tenant_leaves_file_descriptors_and_http_connections(server: Local
 
     assert [connections(token, "http") for token in tokens] == [4, 2, 1]
     assert [connections(token, "native") for token in tokens] == [27, 14, 8]
+
+
+def test_one_address_leaves_forwarded_dns_queries_for_others() -> None:
+    forwarder = Forwarder([])
+    releases = list(iter(lambda: forwarder.reserve("127.0.0.9"), None))
+
+    assert len(releases) == AT_ONCE_MAX // 2
+    for release in releases[:2]:
+        release()
+    assert forwarder.reserve("127.0.0.9")
+    assert forwarder.reserve("127.0.0.10")
 
 
 @pytest.fixture

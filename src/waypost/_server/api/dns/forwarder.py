@@ -15,7 +15,8 @@ import contextlib
 import ipaddress
 import secrets
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from waypost._server.api.dns.message import (
@@ -36,6 +37,8 @@ from waypost._server.api.dns.message import (
     A,
     write_record,
 )
+from waypost._server.tenants import SharedLimit, account_at
+from waypost._server.transport.allowed_addresses import network_of
 
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
@@ -45,8 +48,8 @@ WAIT_S: Final = 2.0
 
 Clients that use glibc time out after 5 seconds by default, which leaves time to try two servers.
 """
-AT_ONCE_MAX: Final = 512
-"""The maximum number of concurrent forwarded queries.
+AT_ONCE_MAX: Final = 1_024
+"""The maximum number of concurrent forwarded queries, of which one network gets at most half.
 
 Each query opens a socket, so the limit prevents the node from running out of file descriptors.
 """
@@ -60,12 +63,15 @@ class Forwarder:
 
     def __init__(self, servers: Sequence[tuple[str, int]]) -> None:
         self._servers = servers
-        self._waiting = 0
+        self._waiting = SharedLimit(AT_ONCE_MAX)
 
-    @property
-    def is_full(self) -> bool:
-        """True if the limit on concurrent queries has been reached."""
-        return self._waiting >= AT_ONCE_MAX
+    def reserve(self, sender: str) -> Callable[[], None] | None:
+        """Count a query, and return the function that ends it, or None if there is no room."""
+        account = account_at(network_of(sender), is_tenant=True)
+        if not self._waiting.room(account):
+            return None
+        self._waiting.add(account)
+        return partial(self._waiting.add, account, -1)
 
     async def forward(
         self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False
@@ -77,17 +83,13 @@ class Forwarder:
         repeat the query over TCP.
         """
         failure: bytes | None = None
-        self._waiting += 1
-        try:
-            for server in self._servers:
-                answer = await _forward_to(server, data, end, over_tcp=over_tcp)
-                if answer is not None and whole and is_cut(answer):
-                    answer = await _forward_to(server, data, end, over_tcp=True) or answer
-                if answer is not None and not has_failed(answer):
-                    return answer
-                failure = failure or answer
-        finally:
-            self._waiting -= 1
+        for server in self._servers:
+            answer = await _forward_to(server, data, end, over_tcp=over_tcp)
+            if answer is not None and whole and is_cut(answer):
+                answer = await _forward_to(server, data, end, over_tcp=True) or answer
+            if answer is not None and not has_failed(answer):
+                return answer
+            failure = failure or answer
         return failure
 
 

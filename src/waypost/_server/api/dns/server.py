@@ -256,11 +256,14 @@ class DnsServer:
         forwarder, targets = self._forwarder, dict[bytes, list[bytes]]()
 
         async def resolve(record: bytes) -> None:
-            if forwarder is None or forwarder.is_full or not may_forward_for(sender):
+            if forwarder is None or not may_forward_for(sender):
+                return
+            if (release := forwarder.reserve(sender)) is None:
                 return
             alias = Alias(chosen.question, record, chosen.answer)
             query = write_question(alias.target, alias.question.kind)
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(TimeoutError), contextlib.ExitStack() as at_end:
+                at_end.callback(release)
                 async with asyncio.timeout(_TARGETS_S):
                     reply = await forwarder.forward(query, len(query), over_tcp=False, whole=True)
                     if reply is not None and not has_failed(reply):
@@ -287,12 +290,13 @@ class DnsServer:
                 send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
-        elif forwarder.is_full:
+        elif (release := forwarder.reserve(sender[0])) is None:
             send(self._replies.refuse(data, question, SERVFAIL))
         else:
             self._counts.forwarded += 1
             pending = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
             task = asyncio.get_running_loop().create_task(pending)
+            task.add_done_callback(lambda _: release())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
