@@ -29,6 +29,7 @@ from waypost._protocol.health_checks import (
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
+from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, in_turns
 from waypost._server.transport.dialer import COUNTED_S, DIALS_FOR, Dialer
@@ -191,6 +192,7 @@ class _RunningCheck:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + COUNTED_S
         try:
+            await pause()  # Hundreds of probes in one iteration would delay all requests.
             return await self._probes.probe(check)
         finally:
             loop.call_at(until_s, self._slots.release, self.account)

@@ -48,11 +48,13 @@ from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
-from waypost.errors import WaypostError
+from waypost.errors import Unavailable, WaypostError
 
 TIMEOUT_S: Final = 4.5
 """How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s."""
@@ -157,12 +159,14 @@ class DnsProxy:
             # The node sees only the agent's address, so it would resolve any name for anybody.
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
-        account, waiting = account_at(network_of(client[0])), self._queue_of(question).waiting
+        account, queue = account_at(network_of(client[0])), self._queue_of(question)
+        waiting = queue.waiting
         if not waiting.room(account) or len(data) > QUERY_BYTES_MAX:
             send(self._cached_reply(data, question, over_tcp))
             return
 
         async def answer() -> None:
+            await pause(Priority.INPUT if queue is self._internal else Priority.BULK)
             send(await self._reply(data, question, account, over_tcp))
 
         waiting.add(account)
@@ -187,7 +191,11 @@ class DnsProxy:
                 async with asyncio.timeout(TIMEOUT_S):
                     if self._session.connection is None:
                         await self._session.wait_for_change(STALE_AFTER_S)
-                    reply = await fetch()
+                    first = self._session.connection
+                    with contextlib.suppress(Unavailable):
+                        reply = await fetch()
+                    if reply is None and self._session.connection is not first:
+                        reply = await fetch()  # A failover has closed the query's connection.
         return reply or self._cached_reply(data, question, over_tcp)
 
     async def refresh(self, entry: Entry) -> None:

@@ -133,7 +133,7 @@ class Replay:
 
     def _log_rejection(self, entry: Entry, why: str) -> None:
         if (minute := int(time.monotonic() // 60)) != self._logged_minute:
-            self._logged, self._logged_minute = Counter(), minute
+            self._logged, self._logged_minute = Counter[str](), minute
         self._logged[tenant := tenant_of(entry.account)] += 1
         if self._logged[tenant] <= LOGGED_MAX:
             log.error(

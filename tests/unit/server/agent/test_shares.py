@@ -278,6 +278,24 @@ async def test_made_up_names_do_not_displace_cached_answers(
         assert await agent.lookup("web.service.consul") == ["127.0.0.1"]
 
 
+async def test_query_outlasts_a_failover(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start() as agent:
+        await agent.wait_for_sync()
+        own = agent.agent.session
+
+        async def fail_over(*_: object) -> None:
+            patch.undo()
+            own._channel._use(await own._connect_again())
+            await asyncio.Event().wait()
+
+        old = own.connection
+        with monkeypatch.context() as patch:
+            patch.setattr(AgentListeners, "answer_dns", fail_over)
+            assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
+        assert old is not None
+        old.abort("replaced")
+
+
 async def test_oversized_query_is_not_forwarded(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
