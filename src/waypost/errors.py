@@ -33,8 +33,9 @@ the problem in the first paragraph and the fix in the second, for ``docs/referen
 Internal bugs are caught by ``assert`` statements, which stay enabled in production.
 """
 
-from collections.abc import Iterable
-from typing import ClassVar, Final
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar, Final
 
 __all__ = [
     "CorruptData",
@@ -68,6 +69,17 @@ MESSAGE_CHARS_MAX: Final = 2_048
 """The maximum length of an error message. Only a message that quotes long input is shortened."""
 _FIELD_CHARS_MAX: Final = 253
 """The maximum length of an error's field name, which can be a metadata key from a client."""
+
+
+_SECRET: Final = (
+    r"(?<=wp[nst]_)\w{16,}"  # A token, an invite or a cluster secret.
+    r"|(?<![\w-]eyJ)(?<=eyJ)[\w-]{16,}(?:\.[\w-]*){0,2}"  # A JWT.
+    r"|(?<![\w-])[0-9A-Fa-f-]{30,}+(?=@[\w.\[\]:,-]{1,300}?(?::\d|#))"  # A user's own token.
+    r"|(?<=://)[^\s/@]{1,300}+(?=@)"  # The credentials in a URL.
+)
+"""The secrets that can be recognized in any text, even if their end has been cut off."""
+_SECRET_CHARS_MAX: Final = 4_000
+"""The length of the longest secret, which is a JWT. It bounds the search in a long text."""
 
 
 class WaypostError(Exception):
@@ -370,11 +382,32 @@ def unsupported_format(subject: str, found: int, supported: int) -> CorruptData:
     )
 
 
+def redacted(text: str) -> str:
+    """Replace the tokens, JWTs and other secrets in a text with "..."."""
+    is_suspect = "wp" in text or "eyJ" in text or "@" in text  # This is much faster than a search.
+    return re.sub(_SECRET, "...", text) if is_suspect else text
+
+
+def repr_without(*secret_fields: str) -> Callable[[Any], str]:
+    """Build the ``__repr__`` of a struct, which omits the fields that can hold a secret."""
+
+    def shown(struct: Any) -> str:
+        names = (name for name in struct.__struct_fields__ if name not in secret_fields)
+        fields = "".join(f"{name}={getattr(struct, name)!r}, " for name in names)
+        return f"{type(struct).__name__}({fields}...)"
+
+    return shown
+
+
 def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
     """Replace the middle of a text with "..." if the text is longer than ``chars_max``.
 
     Both ends are preserved, because a message starts with the problem and ends with the fix.
+    Secrets are removed first, because the end of one could not be recognized afterward.
     """
+    if len(text) > 2 * (scanned := chars_max + _SECRET_CHARS_MAX):
+        text = f"{text[:scanned]}...{text[-scanned:]}"
+    text = redacted(text)
     if len(text) <= chars_max:
         return text
     half = (chars_max - 3) // 2

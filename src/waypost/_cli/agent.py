@@ -117,7 +117,7 @@ def agent(server: str, verbose: int, **options: Any) -> int:
     71 cannot listen on the address.
     """
     config = AgentConfig(registry=parse_connection_string(server), **options)
-    warn_if_exposed(config.registry.file, config.registry.jwt_file, config.default_token_file)
+    warn_if_exposed(config.registry.jwt_file or config.registry.file, config.default_token_file)
     log_to_stderr(verbose)
     raise_files_max()
     # The modules are loaded now, so collect the garbage of requests at Python's usual rate.

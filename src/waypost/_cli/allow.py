@@ -122,7 +122,8 @@ class _Delivery(msgspec.Struct, frozen=True):
     "--expires",
     type=duration,
     metavar="TIME",
-    help="Expire the token after this duration, such as 720h.",
+    help="Expire the token after this duration, such as 720h. With --replace, an existing token "
+    "gets this lifetime from now on, unless it was issued with the same one.",
 )
 @click.option(
     "--certificate-name",
@@ -130,7 +131,9 @@ class _Delivery(msgspec.Struct, frozen=True):
     help="Authenticate xDS clients by this certificate name, such as a SPIFFE ID, instead of "
     "by token. The certificate must be signed by the CA in 'serve --client-ca'.",
 )
-@click.option("--replace", is_flag=True, help="Replace the permissions of an existing identity.")
+@click.option(
+    "--replace", is_flag=True, help="Replace the permissions or the expiry of an existing identity."
+)
 @click.option("--list", "lists", is_flag=True, help="List all identities and their permissions.")
 @_token_options
 @server_option
@@ -162,6 +165,8 @@ def allow(
     if not name:
         return run(_list(server), "list the identities", server)
     validate_identity_name(name)
+    if expires is not None and not round(expires * 1000):
+        raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
     grants = msgspec.structs.replace(grants, admin=admin, viewer=viewer)
     if grants == Grants():
         grants = Grants(register=() if name in WITHOUT_TOKEN else (name,), resolve=("*",))
@@ -230,8 +235,6 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each
     node with --secret-file first, and pass the same option to this command.
     """
-    if enforce and back:
-        raise click.UsageError("--enforce and --back are mutually exclusive.")
     request = AccessRequest(
         "enforce" if enforce else "open" if back else "secure",
         anyway=anyway,
@@ -268,7 +271,8 @@ async def _allow(
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
     more = ""
     if is_hidden:
-        more = f" Its tokens are unchanged. Run 'waypost rotate {request.name}' for a new one."
+        tokens = "keep their values" if request.ms else "are unchanged"
+        more = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
     if token:  # The user already has the token, so print a placeholder in its place.
         more = f" Its clients connect with WAYPOST={connection_string_for('TOKEN', server, state)}"
     _report(

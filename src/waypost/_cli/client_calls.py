@@ -25,6 +25,7 @@ from waypost.errors import (
     UnknownService,
     WaypostError,
     did_you_mean,
+    redacted,
     with_cause,
 )
 
@@ -123,7 +124,7 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
             "code": error.code,
             "message": error.message,
             "retryable": error.retryable,
-            "what": what,
+            "what": redacted(what),
             "server": server,
         }
         if isinstance(error, Invalid):

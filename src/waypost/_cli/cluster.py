@@ -176,11 +176,6 @@ def rotate(
     The old secret no longer authenticates nodes or admins. Clients can keep using the old
     fingerprint and CA certificate until you run this command again with --finish.
     """
-    if finish and (to or without or learners):
-        raise click.UsageError(
-            "--finish cannot be combined with --to, --with or --without. Rotate the secret "
-            "first, then run the command again with only --finish."
-        )
     if is_given("secret_file") and not (to or finish):
         raise click.UsageError(
             "The secret in --secret-file stops working after the rotation. Provide the new "
@@ -313,8 +308,6 @@ def switch(
     the connection, using the etcd credentials that it was started with. The membership does not
     change, and you can switch back with the same command.
     """
-    if (engine == "etcd") != bool(endpoints):
-        raise click.UsageError("--engine etcd and --etcd URL must be used together.")
     settings = {"endpoints": endpoints, "prefix": prefix} if endpoints else {}
     if anyway:
         settings["anyway"] = "yes"

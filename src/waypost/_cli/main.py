@@ -107,9 +107,12 @@ class LazyCommands(click.Group):
             return None
         if cmd_name in SERVER_COMMANDS and server_problem():
             return _unavailable_command(cmd_name)
+        from waypost._cli.option_rules import enforce_rules
+
         module, _, name = COMMANDS[cmd_name].partition(":")
         command = getattr(importlib.import_module(module), name)
         assert isinstance(command, click.Command)
+        enforce_rules(command, cmd_name)
         return command
 
 

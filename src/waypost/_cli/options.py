@@ -65,6 +65,15 @@ def pair(value: str | tuple[str, str]) -> tuple[str, str]:
     return key, rest
 
 
+def distinct_keys(
+    _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
+) -> tuple[tuple[str, str], ...]:
+    """Refuse ``KEY=VALUE`` pairs of which a dict would lose one."""
+    if len(dict(pairs)) < len(set(pairs)):
+        raise click.BadParameter("A key has two values. Name each key once.")
+    return pairs
+
+
 def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
     """Combine option decorators into one. The help lists the options in the given order."""
 

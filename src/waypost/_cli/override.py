@@ -8,7 +8,7 @@ import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.instance_state import print_result
-from waypost._cli.options import pair
+from waypost._cli.options import distinct_keys, pair
 from waypost._cli.terminal import echo, warn
 from waypost._protocol.commands import OverrideField
 from waypost._protocol.overrides import InstanceOverride
@@ -31,6 +31,7 @@ def override() -> None:
 @click.option(
     "--meta",
     type=pair,
+    callback=distinct_keys,
     metavar="KEY=VALUE",
     multiple=True,
     help="A metadata entry to add. Can be repeated.",

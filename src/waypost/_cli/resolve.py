@@ -10,7 +10,7 @@ from waypost._balance import DEFAULT_POLICY, POLICIES, PolicyName, ServicePool
 from waypost._balance.refusal import why_none
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import Word, duration, pair, parse_local_time
+from waypost._cli.options import Word, distinct_keys, duration, pair, parse_local_time
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._client.rng import random
@@ -44,6 +44,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 @click.option(
     "--meta",
     type=pair,
+    callback=distinct_keys,
     metavar="KEY=VALUE",
     multiple=True,
     help="Only show instances with this metadata entry. Can be repeated.",
@@ -82,15 +83,11 @@ async def resolve(
     Exit codes: 0 success, 1 unknown service, 2 no usable instance,
     3 registry unavailable and no cached result, 4 token or request rejected.
     """
-    if policy is not None and not one:
-        raise click.UsageError("--policy requires --one.")
     if at_ms is not None:
         from waypost._cli.history import print_service_at
 
         if at_ms > (time.time() + 1) * 1000:
             raise click.UsageError("The time given for --at is in the future. Specify a past time.")
-        if one:
-            raise click.UsageError("--one and --at are mutually exclusive.")
         query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
         await print_service_at(registry, name, at_ms, query)
         return

@@ -110,10 +110,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
 def _is_by_http() -> bool:
     """Return True if the snapshot should be downloaded over HTTP, not the native protocol."""
     source = click.get_current_context().get_parameter_source
-    given = click.core.ParameterSource.COMMANDLINE
-    if source("http_address") is given:
-        if source("server") is given:
-            raise click.UsageError("--server and --http are mutually exclusive.")
+    if source("http_address") is click.core.ParameterSource.COMMANDLINE:
         return True
     return not any(map(is_given, ("server", "data_dir", "secret_file")))
 

@@ -113,8 +113,6 @@ def sync(
     from waypost._server.sync.location import parse_location
     from waypost._server.sync.loop import Sync
 
-    if ready_file and (operation or dry_run):
-        raise click.UsageError("--ready-file applies only to a running sync. Remove the option.")
     source, target = (
         open_backend(
             parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"])

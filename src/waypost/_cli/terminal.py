@@ -15,6 +15,8 @@ from typing import Final
 
 import click
 
+from waypost.errors import redacted
+
 _CONTROL_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
@@ -46,9 +48,9 @@ def echo(*lines: str) -> None:
 
 
 def warn(message: str) -> None:
-    """Print a message to stderr as one line. Write errors are ignored."""
+    """Print a message to stderr as one line, without secrets. Write errors are ignored."""
     with contextlib.suppress(OSError):
-        click.echo(f"waypost: {visible(message)}", err=True)
+        click.echo(f"waypost: {visible(redacted(message))}", err=True)
 
 
 def is_writable(descriptor: int) -> bool:

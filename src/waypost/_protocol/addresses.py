@@ -9,12 +9,14 @@ The following forms are accepted:
 This module does not read environment variables. The caller supplies the text to parse.
 """
 
+import re
 from typing import Final
 
 import msgspec
 
+from waypost._protocol.credentials import is_random
 from waypost._protocol.host_port import join_host_port, parse_host_port
-from waypost.errors import Invalid, shortened
+from waypost.errors import Invalid, redacted, shortened
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
@@ -25,7 +27,6 @@ A client may have to try every address, so a longer list would make connecting t
 """
 _SCHEME: Final = "waypost"
 _FORBIDDEN_PARTS: Final = (
-    ("@", "a user name"),
     ("/", "a path"),
     ("?", "a query"),
     ("#", "a fragment"),
@@ -50,6 +51,13 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         Invalid: The list is empty, malformed or too long.
     """
     rest = text.strip()
+    # Such a text must neither be quoted in an error nor be looked up in DNS.
+    if "@" in rest or redacted(rest) != rest or any(map(is_random, re.split(r"[\s,/#]", rest))):
+        raise Invalid(
+            "The address contains a user name or a token. Use 'host:port', or the entire "
+            "connection string where one is accepted.",
+            field="address",
+        )
     scheme, found, after = rest.partition("://")
     if found:
         if scheme != _SCHEME:

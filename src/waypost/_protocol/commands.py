@@ -439,7 +439,10 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
     keep its existing tokens.
     """
     lifetime_ms: int = 0
-    """The lifetime of the token in milliseconds, or 0 if the token never expires."""
+    """The lifetime of the new or latest token in milliseconds.
+
+    If it is 0, a new token never expires, and the existing tokens keep their expiry.
+    """
     replaces: bool = False
 
 

@@ -19,9 +19,10 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.addresses import Address, parse_addresses
+from waypost._protocol.credentials import is_random
 from waypost._protocol.identities import validate_token
 from waypost._protocol.static_instances import is_static
-from waypost.errors import Invalid, Unavailable
+from waypost.errors import Invalid, Unavailable, redacted
 
 _SCHEME: Final = "waypost://"
 _JWT: Final = "jwt:"
@@ -103,7 +104,7 @@ def connection_text(token: str, addresses: Iterable[object], fingerprint: str) -
 def without_token(text: str) -> str:
     """Return a connection string with its secrets removed, so that it is safe to display."""
     shown = text if text.startswith("@") else text.rpartition("@")[2].partition("#")[0]
-    return _SECRET.sub("...", shown)
+    return redacted(",".join("..." if is_random(each) else each for each in shown.split(",")))
 
 
 def _parse(text: str) -> ConnectionString:

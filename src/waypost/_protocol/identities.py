@@ -113,6 +113,8 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The claims that a trust rule has accepted, by which a changed rule judges the token."""
     is_shared: bool = False
     """Whether several logins may have received the token, so that a logout must not end it."""
+    lifetime_ms: int = 0
+    """The lifetime that an admin has requested, by which a repeated request is recognized."""
 
     @property
     def latest_ms(self) -> int:

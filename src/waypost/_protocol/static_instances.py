@@ -25,6 +25,11 @@ def is_static(text: str) -> bool:
 
 def parse_static(text: str) -> tuple[Instance, ...]:
     """Parse a static list. An address without a service name belongs to the preceding service."""
+    if "@" in text or "#" in text:
+        raise Invalid(
+            "The address mixes a 'static:' list with a connection string. Use only one of them.",
+            field="address",
+        )
     instances: list[Instance] = []
     service = ""
     for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):

@@ -20,6 +20,7 @@ from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import Build
+from waypost.errors import repr_without
 from waypost.model import (
     PLAIN_QUERY,
     Change,
@@ -226,6 +227,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     traffic: bool = False
     """Whether the client understands ``Welcome.traffic_ms``."""
 
+    __repr__ = repr_without("token")
+
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The node's response to ``Hello``."""
@@ -265,6 +268,8 @@ class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     left_ms: int
     """The time until the token expires."""
     identity: str
+
+    __repr__ = repr_without("token")
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -364,6 +369,8 @@ class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     address: str
     token: str
+
+    __repr__ = repr_without("token")
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -849,6 +856,8 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     rule: TrustRule | None = None
     """The rule that the ``trust`` operation adds."""
+
+    __repr__ = repr_without("secret")
 
 
 class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -72,6 +72,24 @@ def test_allow_is_idempotent_and_changes_need_replace(cli: Cli, admin: str) -> N
     assert (ci["name"], ci["grants"]["register"], ci["tokens"]) == ("ci", ["x"], 1)
 
 
+def test_expiry_of_an_existing_identity_is_set_or_refused(cli: Cli, admin: str) -> None:
+    def left_ms() -> int:
+        return int(cli.run("allow", "--list", server=admin).json["identities"][1]["ends_in_ms"])
+
+    token = cli.run("allow", "ci", server=admin).out
+    refused = cli.run("allow", "ci", "--expires", "1h", server=admin)
+    assert (refused.code, "different expiry" in refused.err, left_ms()) == (4, True, -1)
+
+    for hours in 1, 3:
+        command = "allow", "ci", "--expires", f"{hours}h"
+        assert cli.run(*command, "--replace", server=admin).json["event"] == "allowed"
+        assert (hours - 1) * 3_600_000 < left_ms() <= hours * 3_600_000
+        for repeated in command, (*command, "--replace"), ("allow", "ci", "--replace"):
+            assert cli.run(*repeated, server=admin).json["event"] == "unchanged"
+    assert cli.run("services", server=token).code == 0
+    assert cli.run("allow", "ci", "--expires", "0", server=admin).code == 64
+
+
 def test_comma_separated_services_are_refused(cli: Cli, admin: str) -> None:
     result = cli.run("allow", "web", "--resolve", "a,b", server=admin)
 

@@ -26,7 +26,7 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
-from waypost._cli.options import Word, address_option, duration, json_option, pair
+from waypost._cli.options import Word, address_option, distinct_keys, duration, json_option, pair
 from waypost._cli.register import child
 from waypost._cli.register.load import ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
@@ -86,6 +86,7 @@ def _json_file(path: str) -> dict[str, Any]:
 @click.option(
     "--meta",
     type=pair,
+    callback=distinct_keys,
     metavar="KEY=VALUE",
     multiple=True,
     help="A metadata entry. Can be repeated.",

@@ -317,8 +317,8 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
     """Raise ``click.UsageError`` if options conflict or a required companion option is missing."""
     name, data_dir, members = options["name"], options["data_dir"], options["members"]
     is_of_cluster = members or options["seeds"]
-    if options["backup_every"] < 1 or (is_given("backup_every") and not options["backup_dir"]):
-        raise click.UsageError("--backup-every requires --backup-dir and must be at least 1s.")
+    if options["backup_every"] < 1:
+        raise click.UsageError("--backup-every must be at least 1s.")
     if options["backup_dir"] and not (data_dir or options["etcd"]):
         raise click.UsageError(
             "--backup-dir requires persistent storage, because an in-memory registry is empty "

@@ -16,6 +16,7 @@ from traceback import walk_tb
 from typing import Final
 
 from waypost._cli.terminal import is_writable, visible
+from waypost.errors import redacted
 
 _LEVELS: Final = (logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG)
 _USUAL: Final = 2
@@ -42,7 +43,7 @@ class OneLine(logging.Formatter):
         super().__init__(form, "%Y-%m-%dT%H:%M:%S")
 
     def format(self, record: logging.LogRecord) -> str:
-        return visible(super().format(record).replace("\n", " | "))
+        return visible(redacted(super().format(record)).replace("\n", " | "))
 
 
 class Unhindered(logging.Handler):

@@ -320,8 +320,6 @@ def api_arguments(
     **others: Any,
 ) -> dict[str, Any]:
     """Convert the API options to keyword arguments of ``ServerConfig``."""
-    if (tls_cert is None) != (tls_key is None):
-        raise click.UsageError("--tls-cert and --tls-key must be used together.")
     domains = (domain, *DOMAINS) if domain else DOMAINS
     return {
         "dns_port": None if "dns" in without else dns_port,

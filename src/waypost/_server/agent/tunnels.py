@@ -24,7 +24,7 @@ from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
-from waypost.errors import TimedOut, TokenExpired, Unavailable, WaypostError
+from waypost.errors import TimedOut, TokenExpired, Unavailable, WaypostError, repr_without
 
 IDLE_MAX: Final = 8
 """The maximum number of unused connections that stay open. Each costs memory on both sides."""
@@ -55,6 +55,8 @@ class Request(msgspec.Struct, frozen=True):
     headers: Headers = []
     sender: str = ""
     """The account of the client's address, which applies unless a node has confirmed the token."""
+
+    __repr__ = repr_without("token", "body")
 
 
 def is_outage(response: BufferedResponse) -> bool:

@@ -84,10 +84,14 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     before = table.by_name.get(name)
     credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
     is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
-    if before is not None and before.grants == command.grants and is_known:
+    tokens = credentials or expired
+    meant = next((each for each in reversed(tokens) if command.sha256 in (b"", each.sha256)), None)
+    has_lifetime = command.lifetime_ms in (0, meant and meant.lifetime_ms)
+    if before is not None and before.grants == command.grants and is_known and has_lifetime:
         return 0
     if before is not None and not command.replaces:
-        what = "a different token" if before.grants == command.grants else "different grants"
+        what = "a different expiry" if is_known else "a different token"
+        what = what if before.grants == command.grants else "different grants"
         return Refused(
             Rejected.code,
             f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
@@ -100,11 +104,26 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
         )
     if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
         return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
+    until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
     if not is_known:
         if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
             return refused
-        until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
-        credentials, expired = (Credential(command.sha256, until_ms),), ()
+        credentials = (Credential(command.sha256, until_ms, lifetime_ms=command.lifetime_ms),)
+        expired = ()
+    elif not has_lifetime:
+        if not credentials:
+            return Refused(
+                Rejected.code,
+                f"The identity {name!r} has no valid token whose expiry could be set. Run "
+                f"'waypost rotate {name}' first.",
+            )
+        credentials = tuple(
+            Credential(each.sha256, until_ms, lifetime_ms=command.lifetime_ms)
+            if each is meant
+            else ending_by(each, until_ms)
+            for each in credentials
+        )
+        expired = tuple(ending_by(each, until_ms) for each in expired)
     identity = Identity(name, command.grants, catalog.next_serial(), credentials, expired)
     if refused := _no_admin_left(table, name, identity):
         return refused

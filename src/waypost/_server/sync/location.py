@@ -134,11 +134,16 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
     if backend_type not in BACKENDS:
         raise Invalid(f"Unknown URL scheme: {none_of(backend_type, BACKENDS)}", field="scheme")
     port, own_options = BACKENDS[backend_type]
-    options = dict(parse_qsl(query, keep_blank_values=True))
-    options |= {key: file for key, file in (("token-file", token_file), ("ca", ca)) if file}
-    for key, value in options.items():
+    pairs = parse_qsl(query, keep_blank_values=True)
+    pairs += [(key, file) for key, file in (("token-file", token_file), ("ca", ca)) if file]
+    options = dict(pairs)
+    for key, value in pairs:
         if key not in (known := ("name", "token-file", *own_options)):
             raise Invalid(f"Unknown {backend_type} option: {none_of(key, known)}", field=key)
+        if value != options[key]:
+            raise Invalid(f"The option {key} has two values. Remove one.", field=key)
+        if key == "key" and "cert" not in options:
+            raise Invalid("The option key has no effect without cert. Add cert=FILE.", field=key)
         if key in ("tls", "insecure", "flat") and value not in ("true", "false"):
             raise Invalid(f"The option must be {key}=true or {key}=false.", field=key)
         if key == "name" and not _NAME.fullmatch(value):

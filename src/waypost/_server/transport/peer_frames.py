@@ -15,7 +15,7 @@ import msgspec
 
 from waypost._protocol.commands import Origin, Outcome
 from waypost._protocol.versions import Build
-from waypost.errors import Invalid
+from waypost.errors import Invalid, repr_without
 
 PEER_VERSION: Final = 2
 """The version of the peer protocol, which is the first field of each handshake message.
@@ -146,6 +146,8 @@ class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
     request: bytes
     """A certificate signing request, which proves that the sender owns its key."""
 
+    __repr__ = repr_without("invite")
+
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to ``Invited``, which contains the cluster secret."""
@@ -153,6 +155,8 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     secret: str
     previous: str = ""
     """The previous cluster secret if a secret rotation is in progress, or else an empty string."""
+
+    __repr__ = repr_without("secret")
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -16,6 +16,7 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.features.access.workload_logins import current_workload
 from waypost._server.features.container import Features
+from waypost.errors import repr_without
 
 _BODY_BYTES_MAX: Final = 8 << 10
 """The maximum size of a login request. It is small because the client is unauthenticated."""
@@ -23,6 +24,8 @@ _BODY_BYTES_MAX: Final = 8 << 10
 
 class _Login(msgspec.Struct):
     bearertoken: str = ""
+
+    __repr__ = repr_without("bearertoken")
 
 
 async def log_in(call: Call) -> BufferedResponse:

@@ -11,7 +11,7 @@ from waypost._server.api.http_server.requests import query_pairs, read_body, sen
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
 from waypost._server.runtime.chunking import cooperatively
-from waypost.errors import Invalid
+from waypost.errors import Invalid, repr_without
 from waypost.model._limits import BODY_BYTES_MAX, ITEMS_MAX
 
 FORM_BYTES_MAX: Final = 65_536
@@ -96,6 +96,8 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """Version 1 spells the two preceding parameters with underscores."""
     show: str = ""
     listening_configs: str = msgspec.field(default="", name="Listening-Configs")
+
+    __repr__ = repr_without("access_token", "password")
 
     def name(self) -> NacosName:
         return read_name(self.namespace_id, self.group_name, self.service_name)

@@ -19,7 +19,15 @@ from waypost._server.interop import protobuf
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
 from waypost._server.interop.protobuf import FieldValues
-from waypost.errors import Denied, Invalid, TokenExpired, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import (
+    Denied,
+    Invalid,
+    TokenExpired,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+    repr_without,
+)
 
 _METADATA, _BODY = 2, 3
 _TYPE, _HEADERS = 3, 7
@@ -210,6 +218,8 @@ class Header(msgspec.Struct, frozen=True, gc=False):
     kind: type[Message]
     token: str
     """The login token, or an empty string."""
+
+    __repr__ = repr_without("token")
 
     def read(self, body: bytes) -> Message:
         validate_json_size(body)

@@ -38,6 +38,8 @@ _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 """The route pattern for a service name, which may have a ``namespace/`` prefix."""
 _NO_QUERY: Final = Parameters(b"", ())
+_NO_BODY: Final = (b"", b"{}", b"null")
+"""The bodies that HTTP libraries send in place of none."""
 _OPENAPI: Final = document(OPERATIONS)
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
@@ -184,6 +186,12 @@ class RestApi(HttpApi[Operation]):
         query = Parameters(text, [each.name for each in route.parameters]) if text else _NO_QUERY
         call = Call(self.state, self.reads, request, parameters, query)
         if route.body is None:
+            if (request.body or await read_body(request)).strip() not in _NO_BODY:
+                raise Invalid(
+                    "This operation takes no request body, and would ignore it. Remove the body, "
+                    "and see /openapi.json for the query parameters.",
+                    field="body",
+                )
             return await route.handler(call)
         if content := request.body or await read_body(request):
             return await route.handler(call, decode(content, route.body))

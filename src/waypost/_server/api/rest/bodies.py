@@ -249,7 +249,14 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """A human-readable description."""
 
     def check(self, check_id: str) -> Check:
-        """Convert this definition to a ``Check`` with the given id."""
+        """Convert this definition to a ``Check``. Raise ``Invalid`` if a field has no effect."""
+        for field, kinds in _KINDS_BY_FIELD.items():
+            if self.kind not in kinds and getattr(self, field) != getattr(_DEFAULT_CHECK, field):
+                raise Invalid(
+                    f"The field {field!r} has no effect on a check of the kind {self.kind!r}. "
+                    "Remove the field.",
+                    field=f"check.{field}",
+                )
         return Check(
             check_id,
             self.name,
@@ -269,6 +276,17 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
             self.tls,
             follow_redirects=self.follow_redirects,
         )
+
+
+_DEFAULT_CHECK: Final = _CheckDefinition(kind="manual")
+_KINDS_BY_FIELD: Final = {
+    **dict.fromkeys(("method", "headers", "body", "follow_redirects"), ("http",)),
+    **dict.fromkeys(("timeout", "tls_skip_verify"), ("http", "tcp", "grpc")),
+    "interval": ("http", "tcp", "grpc", "alias"),
+    "tls": ("tcp", "grpc"),
+    "ttl": ("ttl",),
+}
+"""The kinds of check that use each field, for the fields that not all kinds use."""
 
 
 class CheckBody(_CheckDefinition, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -24,7 +24,7 @@ from waypost._server.api.rest.errors import error_response
 from waypost._server.features.access.console_logins import SESSION_S, Login, Logins
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, UNKNOWN_TOKEN, Principal
-from waypost.errors import Rejected, Unauthenticated, WaypostError
+from waypost.errors import Rejected, Unauthenticated, WaypostError, repr_without
 
 _LOGIN_CHARS_MAX: Final = 4_096
 """The maximum length of a pasted text. A connection string with 50 addresses is shorter."""
@@ -37,6 +37,8 @@ class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A token, or a connection string that contains one."""
 
     token: Annotated[str, msgspec.Meta(max_length=_LOGIN_CHARS_MAX)]
+
+    __repr__ = repr_without("token")
 
 
 class SessionView(msgspec.Struct, frozen=True):

@@ -293,6 +293,8 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         if not request.sha256:
             raise Invalid("A rotation requires the SHA-256 hash of the new token.", field="sha256")
         return AddCredential(request.name, request.sha256, request.ms)
+    if request.name in WITHOUT_TOKEN and request.ms:
+        raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
     if request.name in WITHOUT_TOKEN and request.grants.admin:
         raise Invalid("An identity without a token cannot be an admin.", field="admin")
     return PutIdentity(

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from waypost.errors import repr_without
+
 
 class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The endpoints, key prefix and credentials for an etcd cluster."""
@@ -20,3 +22,5 @@ class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the private key for ``cert``, the client certificate for mutual TLS."""
     user: str = ""
     password: str = ""
+
+    __repr__ = repr_without("password")

@@ -35,7 +35,7 @@ from waypost._server.sync.entries import (
 from waypost._server.sync.http_backend import HttpBackend, paced
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
-from waypost.errors import Invalid, Rejected, Unauthenticated
+from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
 from waypost.model import NACOS_NAME_KEY, Record, dotted_name
 
 RENEW_S: Final = 30.0
@@ -60,6 +60,8 @@ _T = TypeVar("_T")
 class _Login(msgspec.Struct, frozen=True, rename="camel"):
     access_token: str
     token_ttl: float
+
+    __repr__ = repr_without("access_token")
 
 
 class _NamesV1(msgspec.Struct, frozen=True):

@@ -153,7 +153,7 @@ async def test_only_new_addresses_are_tested_in_the_background(
 ) -> None:
     tested: list[int] = []
 
-    async def never_finishes(_self: Reachability, _host: str, port: int, _seen_as: str) -> Verified:
+    async def never_finishes(_self: Reachability, _host: str, port: int, *_: str) -> Verified:
         tested.append(port)
         return await asyncio.get_running_loop().create_future()
 

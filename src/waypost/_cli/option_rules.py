@@ -1,0 +1,182 @@
+"""Refuse the options that would have no effect in combination with the others.
+
+Every command is checked here after its arguments are parsed. In a rule, a *term* is an option, an
+argument's name in capitals, or either with ``=VALUE``. A term holds if the user has set it.
+``tests/system/cli/test_option_rules.py`` fails for a new option until someone has reviewed it.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import click
+from click.core import ParameterSource
+
+from waypost._cli.terminal import warn
+from waypost._protocol.identities import WITHOUT_TOKEN
+
+_COMMON: Final = ("--server", "--data-dir", "--secret-file", "--json")
+_AMBIENT_VARIABLES: Final = ("WAYPOST", "WAYPOST_HTTP")
+"""The variables that are set for all commands, so that each command may ignore them."""
+
+
+class Needs(NamedTuple):
+    """Each of ``terms`` has an effect only together with one of ``others``."""
+
+    terms: str
+    others: str
+
+
+class Excludes(NamedTuple):
+    """None of ``others`` has an effect together with one of ``terms``, except with ``unless``."""
+
+    terms: str
+    others: str
+    unless: str = ""
+
+
+class Alone(NamedTuple):
+    """No option has an effect together with one of ``terms``, except those of all commands."""
+
+    terms: str
+
+
+Rule = Needs | Excludes | Alone
+_ETCD: Final = (
+    Needs("--etcd-prefix", "--etcd"),
+    Needs("--etcd-user", "--etcd-password-file"),
+    Needs("--etcd-password-file", "--etcd-user"),
+    Needs("--etcd-key", "--etcd-cert"),
+)
+_TOKEN_OPTIONS: Final = "--token-file --output --token-only"
+RULES: Final[dict[str, tuple[Rule, ...]]] = {
+    "agent": (Needs("--default-token-from", "--default-token-file"),),
+    "allow": (
+        Alone("--list"),
+        Excludes("--certificate-name", _TOKEN_OPTIONS),
+        Excludes(
+            " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
+            f"{_TOKEN_OPTIONS} --expires --certificate-name",
+        ),
+    ),
+    "audit": (Excludes("--compare", "--by --seen"),),
+    "cluster init": _ETCD,
+    "cluster rotate": (Alone("--finish"),),
+    "cluster switch": (
+        Needs("--engine=etcd", "--etcd"),
+        Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
+    ),
+    "register": (
+        Needs("--check-interval --check-timeout", "--check"),
+        Needs("--linger --stop-signal", "COMMAND"),
+        Excludes("--ttl=0", "--drain", unless="COMMAND"),
+    ),
+    "resolve": (Needs("--policy", "--one"), Excludes("--at", "--one --consistency --max-stale")),
+    "secure": (Alone("--back"),),
+    "serve": (
+        *_ETCD,
+        Needs("--learner", "--data-dir"),
+        Needs("--backup-every", "--backup-dir"),
+        Needs("--tls-cert", "--tls-key"),
+        Needs("--tls-key", "--tls-cert"),
+        # A node opens the default HTTPS port only if other machines can reach it.
+        Needs("--tls-cert", "--https-port --xds-tls-port --dns-tls-port --host --cluster"),
+        Needs("--client-ca", "--xds-port --xds-tls-port"),
+        Excludes("--without=dns", "--dns-ttl --dns-forward --dns-tls-port --domain"),
+        Excludes("--without=dns", "--dns-port", unless="--dns-port=0"),
+        Excludes("--without=mcp-a2a", "--mcp-a2a-domain"),
+        Excludes("--without=consul", "--allow-query-token"),
+    ),
+    "snapshot save": (Excludes("--http", "--server --data-dir --secret-file"),),
+    "sync": (Excludes("OPERATION --dry-run", "--hold --ready-file"),),
+}
+"""The rules of each command, by its path."""
+_CONNECTING: Final = Excludes("--data-dir", "--server")
+"""The rule of the commands that have all options of ``server_option``."""
+
+
+def enforce_rules(command: click.Command, path: str) -> None:
+    """Make a command and its subcommands check their options. A second call has no effect."""
+    if "parse_args" in vars(command):
+        return
+    if isinstance(command, click.Group):
+        for name, each in command.commands.items():
+            enforce_rules(each, f"{path} {name}")
+    parse, rules = command.parse_args, RULES.get(path, ())
+    if {"server", "data_dir", "secret_file"} <= {each.name for each in command.params}:
+        rules = (*rules, _CONNECTING)
+
+    def parse_and_check(context: click.Context, arguments: list[str]) -> list[str]:
+        rest = parse(context, list(arguments))
+        if command.params and not context.resilient_parsing:
+            if problem := next(_problems(context, rules), ""):
+                raise click.UsageError(problem, context)
+            _warn_of_repeats(context, arguments)
+        return rest
+
+    vars(command)["parse_args"] = parse_and_check
+
+
+def names_of(parameter: click.Parameter) -> list[str]:
+    """Return the names by which a rule can refer to an option or an argument."""
+    return parameter.opts if isinstance(parameter, click.Option) else [str(parameter.name).upper()]
+
+
+def _problems(context: click.Context, rules: tuple[Rule, ...]) -> Iterator[str]:
+    given = _given(context)
+
+    def holding(terms: str) -> list[str]:
+        return [term for term in terms.split() if _holds(term, given)]
+
+    for rule in rules:
+        for term in holding(rule.terms):
+            if isinstance(rule, Needs):
+                if not holding(rule.others):
+                    needed = " or ".join(rule.others.split())
+                    yield f"{term} requires {needed}. Add that, or remove {term}."
+                continue
+            if isinstance(rule, Alone):
+                others = [name for name in given if name not in (term, *_COMMON)]
+            else:
+                others = [] if holding(rule.unless) else holding(rule.others)
+            for other in others:
+                yield f"{other} has no effect with {term}. Remove one of them."
+
+
+def _given(context: click.Context) -> dict[str, object]:
+    """Return the values that the user has set, under each name of their parameters."""
+    given: dict[str, object] = {}
+    for parameter in context.command.params:
+        source = context.get_parameter_source(str(parameter.name))
+        value = context.params.get(str(parameter.name))
+        is_ambient = (
+            source is ParameterSource.ENVIRONMENT and parameter.envvar in _AMBIENT_VARIABLES
+        )
+        is_empty = value is False or value in (None, "", (), [], {}, set())
+        if not (source is ParameterSource.DEFAULT or is_ambient or is_empty):
+            given |= dict.fromkeys(names_of(parameter), value)
+    return given
+
+
+def _holds(term: str, given: dict[str, object]) -> bool:
+    name, equals, wanted = term.partition("=")
+    if not equals or name not in given:
+        return name in given
+    value = given[name]
+    if isinstance(value, set):
+        return wanted in value
+    return wanted == (f"{value:g}" if isinstance(value, int | float) else value)
+
+
+def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
+    """Report the values that a later one replaces, which is no error because scripts rely on it.
+
+    Nobody expects two numbers in a range, such as a listener's ports, to be combined.
+    """
+    _, _, order = context.command.make_parser(context).parse_args(list(arguments))
+    for option, count in Counter(order).items():
+        takes_one = isinstance(option, click.Option) and not (
+            option.multiple or option.count or option.is_flag
+        )
+        if takes_one and count > 1 and not isinstance(option.type, click.IntRange):
+            warn(f"{option.opts[0]} is given {count} times, so only its last value is used.")

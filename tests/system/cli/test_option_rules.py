@@ -1,0 +1,137 @@
+"""Tests that no command silently ignores an option."""
+
+import re
+import shlex
+from collections.abc import Iterator
+
+import click
+import pytest
+
+from tests.support.processes import Cli
+from waypost._cli.main import commands
+from waypost._cli.option_rules import RULES, names_of
+
+# Before you add an option here, follow it through every branch of its command, also when the
+# object that it changes already exists. Give it a rule if some other option can make it useless.
+REVIEWED = """
+serve: --config --name --memory --host --native-port --http-port --insecure --cluster --join
+    --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
+    --datacenter --site --domain --mcp-a2a-domain --keys-max --without --public-name --https-port
+    --xds-tls-port --tls-cert --tls-key --dns-tls-port --client-ca --proxy-from
+    --allow-query-token --limit --xds-port --check-allow --check-scripts --traffic --etcd
+    --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
+    --accept-data-loss --verbose --quiet
+agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
+    --tokens-from --check-allow --public-name --verbose
+leave: --http-port
+register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
+    --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from
+resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at
+services: --site
+watch: --exec
+history: --id --since --limit
+drain: --deadline
+override remove: --weight --maintenance --meta
+override set: --weight --maintenance --meta
+split: --allow-pinning --remove
+rollout start: --to --steps --hold --no-wait
+rollout status: --wait
+ui: --port
+allow: --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
+    --expires --certificate-name --replace --list --token-file --output --token-only
+rotate: --old --token-file --output --token-only
+revoke: --yes
+trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
+    --keys --keys-read --agent --nomad --lifetime --leeway --jwks-url --jwks-file --issuer-ca-file
+    --issuer-token-file --replace
+secure: --enforce --back --anyway
+audit: --since --by --seen --compare
+cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user
+    --etcd-password-file
+cluster invite: --output
+cluster recover: --engine --accept-data-loss
+cluster rotate: --to --without --with --finish
+cluster secret: --output
+cluster switch: --engine --etcd --etcd-prefix --anyway
+snapshot restore: --name --revoke-all
+snapshot save: --http --stale
+sync: --from --to --both --service --hold --dry-run --from-token-file --to-token-file --from-ca
+    --to-ca --ready-file --verbose
+doctor: --cluster --port --http-port --dns-port
+bench pick: --instances --policy --seconds
+bench renew: --connections --window --seconds
+bench resolve: --linearizable --connections --window --seconds
+bench watch: --rate --connections --window --seconds
+bench write: --connections --window --seconds
+xds-bootstrap: --zone --id --tls
+"""
+COMMON = {"--server", "--data-dir", "--secret-file", "--json"}
+
+
+def walk(group: click.Group, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None
+        yield prefix + name, command
+        if isinstance(command, click.Group):
+            yield from walk(command, f"{prefix}{name} ")
+
+
+def test_every_option_has_been_reviewed() -> None:
+    reviewed = dict(re.findall(r"^(\w.*?):(.*(?:\n .*)*)", REVIEWED, re.MULTILINE))
+    new = [
+        f"{path} {option.opts[-1]}"
+        for path, command in walk(commands)
+        for option in command.params
+        if isinstance(option, click.Option)
+        and COMMON.union(reviewed.get(path, "").split()).isdisjoint(option.opts)
+    ]
+    assert not new, "Check whether these options need a rule, and add them to REVIEWED."
+
+
+def test_rules_name_only_existing_options() -> None:
+    by_path = dict(walk(commands))
+    for path, rules in RULES.items():
+        known = {name for each in by_path[path].params for name in names_of(each)}
+        terms = " ".join(part for rule in rules for part in rule).split()
+        assert {term.partition("=")[0] for term in terms} <= known, path
+
+
+@pytest.mark.parametrize(
+    ("line", "ignored"),
+    [
+        ("allow --list --admin", "--admin"),
+        ("allow anyone --expires 1h", "--expires"),
+        ("allow a --certificate-name a.example --token-only", "--token-only"),
+        ("audit --compare --by ann", "--by"),
+        ("cluster switch --engine raft --etcd-prefix /a", "--etcd-prefix"),
+        ("register a --port 1 --check-interval 1s", "--check-interval"),
+        ("register a --port 1 --linger 0", "--linger"),
+        ("register a --port 1 --ttl 0 --drain 1s", "--drain"),
+        ("resolve a --at 1m --consistency linearizable", "--consistency"),
+        ("resolve a --meta k=1 --meta k=2", "--meta"),
+        ("secure --back --anyway", "--anyway"),
+        ("serve --without dns,nacos --dns-forward 127.0.0.1", "--dns-forward"),
+        ("services --data-dir . --server 127.0.0.1:1", "--server"),
+        ("snapshot save file --http 127.0.0.1:1 --data-dir .", "--data-dir"),
+        ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),
+        ("sync diff --from consul://127.0.0.1:1?dc=a&dc=b", "dc"),
+    ],
+)
+def test_option_without_an_effect_is_refused(cli: Cli, line: str, ignored: str) -> None:
+    result = cli.run(*shlex.split(line))
+
+    assert (result.code, ignored in result.err) == (64, True), result
+
+
+def test_variable_for_all_commands_conflicts_with_nothing(cli: Cli) -> None:
+    result = cli.run("services", "--data-dir", str(cli.directory), server="127.0.0.1:1")
+
+    assert "socket" in result.err
+
+
+def test_replaced_value_is_reported(cli: Cli) -> None:
+    result = cli.run("xds-bootstrap", "--zone", "a", "--zone=b", "--id", "c")
+
+    assert result.err == "waypost: --zone is given 2 times, so only its last value is used.\n"
