@@ -46,6 +46,8 @@ def etcd_settings(
             "The etcd credential options require --etcd URL, or --data-dir for a cluster member "
             "that may switch to etcd later."
         )
+    if access["etcd_user"] and not password_file:
+        raise click.UsageError("--etcd-user requires --etcd-password-file.")
     lines = Path(password_file).read_text("utf-8").splitlines() if password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),

@@ -44,7 +44,6 @@ class Alone(NamedTuple):
 Rule = Needs | Excludes | Alone
 _ETCD: Final = (
     Needs("--etcd-prefix", "--etcd"),
-    Needs("--etcd-user", "--etcd-password-file"),
     Needs("--etcd-password-file", "--etcd-user"),
     Needs("--etcd-key", "--etcd-cert"),
 )
