@@ -7,6 +7,7 @@ that does belongs in ``prepare``. After an exception, the deployment is discarde
 import contextlib
 import itertools
 import random
+import shutil
 import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
@@ -238,6 +239,17 @@ def issuer_down(d: Deployment) -> Steps:
     d.issuer.is_up = True
 
 
+def _change_rules(d: Deployment) -> None:
+    d.put_trust_rules("--keys", "{name}/")
+    d.put_trust_rules()
+
+
+@fault(_AFTER_RESTART_S, prepare=_change_rules)
+def trust_rules_changed(d: Deployment) -> Steps:
+    """Give all logins another grant and take it away again, just before another fault."""
+    yield
+
+
 @fault()
 def site_link_cut(d: Deployment) -> Steps:
     yield from _cut(d, ["far"])
@@ -282,6 +294,16 @@ def dead_machine(d: Deployment) -> Steps:
 def provider_agents_restart(d: Deployment) -> Steps:
     for name in WEB:
         d.agents[name].restart()
+    yield
+
+
+@fault(_AFTER_RESTART_S, resets_memory=True)
+def provider_agent_replaced(d: Deployment) -> Steps:
+    """Start an agent without its data, so that a new id must inherit the machine's services."""
+    agent = d.agents["web-2"]
+    if agent.is_running:
+        with agent.killed():
+            shutil.rmtree(d.directory / "data" / "web-2")
     yield
 
 
