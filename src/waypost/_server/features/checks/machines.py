@@ -45,7 +45,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Rejected, UnknownNode
 
-log = logging.getLogger("waypost.server")
+log = logging.getLogger("waypost.health_checks")
 
 REMOVE_AFTER_MS: Final = 72 * 3_600_000
 """How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
