@@ -388,7 +388,7 @@ def redacted(text: str) -> str:
     return re.sub(_SECRET, "...", text) if is_suspect else text
 
 
-def repr_without(*secret_fields: str) -> Callable[[Any], str]:
+def repr_without(*secret_fields: str) -> Callable[..., str]:
     """Build the ``__repr__`` of a struct, which omits the fields that can hold a secret."""
 
     def shown(struct: Any) -> str:
