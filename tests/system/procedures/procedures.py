@@ -601,15 +601,15 @@ def raise_file_limit(m: GuideMachines) -> None:
         m.wait_for_health()
 
     def connect_clients(stack: contextlib.ExitStack) -> None:
-        """Open connections with a token, because a node keeps only a few anonymous ones."""
+        """Open an admin's event streams, because a node limits the idle connections of a client."""
         token, host = m.admin.removeprefix("WAYPOST=").partition("@")[0], m.hosts["b"]
         tls = ssl.create_default_context(cadata=m.run("a", "waypost ca").out)
         # With the 50 files of an idle node, this is above the warning and below the reserve.
         for _ in range(265):
             client = HTTPSConnection(host, 8501, context=tls)
             stack.callback(client.close)
-            client.request("GET", "/v1/status/leader", headers={"X-Consul-Token": token})
-            assert client.getresponse().status == 200
+            client.request("GET", "/api/v1/watch", headers={"X-Consul-Token": token})
+            assert stack.enter_context(client.getresponse()).status == 200
 
     restart_with(400)
     with contextlib.ExitStack() as clients:
