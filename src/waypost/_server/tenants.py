@@ -128,14 +128,40 @@ class SharedLimit:
             self._by_tenant.pop(tenant, None)
 
     def largest(self, tenant: str | None = None) -> str:
-        """Return the largest account of a tenant, by default of the largest tenant.
-
-        A full cache evicts the entries of this account first.
-        """
+        """Return the largest account of a tenant, by default of the largest tenant."""
         if tenant is None:
             tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
         accounts = self._accounts[tenant]
         return max(accounts, key=accounts.__getitem__)
+
+
+class CacheShares(Generic[_T]):
+    """The keys of a cache by account, which decide the entry that a full cache evicts."""
+
+    __slots__ = ("_keys", "sizes")
+
+    def __init__(self, capacity: int) -> None:
+        self.sizes = SharedLimit(capacity)
+        self._keys: dict[str, dict[_T, int]] = {}
+        """The size of each entry by account, oldest first."""
+
+    def put(self, account: str, key: _T, size: int = 1) -> None:
+        """Count an entry, and make it the newest of its account."""
+        keys = self._keys.setdefault(account, {})
+        if growth := size - keys.pop(key, 0):
+            self.sizes.add(account, growth)
+        keys[key] = size
+
+    def remove(self, account: str, key: _T) -> None:
+        """Stop counting an entry."""
+        keys = self._keys[account]
+        self.sizes.add(account, -keys.pop(key))
+        if not keys:
+            del self._keys[account]
+
+    def next_to_evict(self) -> _T:
+        """Return the oldest key of the largest account of the largest tenant."""
+        return next(iter(self._keys[self.sizes.largest()]))
 
 
 class FairQueue(Generic[_T]):

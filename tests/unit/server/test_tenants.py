@@ -1,6 +1,6 @@
 """Tests for the division of a resource among tenants and their subjects."""
 
-from waypost._server.tenants import FairQueue, SharedLimit, account_at, in_turns
+from waypost._server.tenants import CacheShares, FairQueue, SharedLimit, account_at, in_turns
 
 
 def fill(limit: SharedLimit, account: str) -> int:
@@ -44,6 +44,19 @@ def test_largest_account_belongs_to_the_largest_tenant() -> None:
     for account, count in (("web", 5), ("a@guest", 2), ("b@guest", 4)):
         limit.add(account, count)
     assert limit.largest() == "b@guest"
+
+
+def test_cache_evicts_the_oldest_entry_of_the_largest_tenant() -> None:
+    shares = CacheShares[str](100)
+    shares.put("web", "large", 3)
+    for account, key in (("a@ci", "a"), ("b@ci", "b1"), ("b@ci", "b2"), ("c@ci", "c")):
+        shares.put(account, key)
+    shares.put("b@ci", "b1")
+    assert (shares.next_to_evict(), shares.sizes.total) == ("b2", 7)
+
+    shares.remove("b@ci", "b2")
+    shares.remove("c@ci", "c")
+    assert shares.next_to_evict() == "large"
 
 
 def test_tenants_take_turns_in_a_queue_and_so_do_their_subjects() -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from waypost._protocol.identities import sha256_of
 from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import SharedLimit, is_address
+from waypost._server.tenants import CacheShares, SharedLimit, is_address
 from waypost.errors import WaypostError
 
 TOKENS_MAX: Final = 8_192
@@ -37,15 +37,14 @@ class Accounts:
         self._look_up = look_up
         self._default_token = default_token
         self._known: dict[bytes, str] = {}
-        self._hashes: dict[str, dict[bytes, None]] = {}
-        """The token hashes of each account, oldest first."""
-        self._counts = SharedLimit(TOKENS_MAX)
+        self._shares = CacheShares[bytes](TOKENS_MAX)
         self._unknown: dict[bytes, float] = {}
         """The time until which each unconfirmed token is not looked up again, oldest first."""
         self._lookups: dict[bytes, asyncio.Task[None]] = {}
         self._slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))
 
     def of(self, request: Request) -> str:
+        """Return the identity of a request's token if it is known, or else the sender's account."""
         return self._known.get(self.hash_of(request), request.sender)
 
     def hash_of(self, request: Request) -> bytes:
@@ -58,15 +57,10 @@ class Accounts:
         if not token_hash or not account or is_address(account) or token_hash in self._known:
             return
         self._known[token_hash] = account
-        self._hashes.setdefault(account, {})[token_hash] = None
-        self._counts.add(account)
-        if self._counts.total > TOKENS_MAX:
-            hashes = self._hashes[largest := self._counts.largest()]
-            oldest = next(iter(hashes))
-            del hashes[oldest], self._known[oldest]
-            self._counts.add(largest, -1)
-            if not hashes:
-                del self._hashes[largest]
+        self._shares.put(account, token_hash)
+        if len(self._known) > TOKENS_MAX:
+            evicted = self._shares.next_to_evict()
+            self._shares.remove(self._known.pop(evicted), evicted)
 
     async def confirm(self, request: Request, timeout_s: float) -> None:
         """Look up a request's token if it is new. A lookup continues after the timeout."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import CacheShares
 from waypost.model import InstanceKey, Revision
 
 OWNERS_MAX: Final = 10_000
@@ -24,8 +24,7 @@ class FormerOwners:
         self._node = node
         self._owners: dict[InstanceKey, tuple[str, int]] = {}
         """The owner of each instance and the time at which it is forgotten, oldest first."""
-        self._keys: dict[str, dict[InstanceKey, None]] = {}
-        self._limit = SharedLimit(OWNERS_MAX)
+        self._shares = CacheShares[InstanceKey](OWNERS_MAX)
         node.observers.on_applied.append(self._applied)
         node.on_tick.append(self._expire)
 
@@ -40,10 +39,9 @@ class FormerOwners:
             if key in self._owners:
                 self._forget(key)
             self._owners[key] = owner, self._node.clock() + RETAINED_S * 1_000_000_000
-            self._keys.setdefault(owner, {})[key] = None
-            self._limit.add(owner)
-            if self._limit.total > OWNERS_MAX:
-                self._forget(next(iter(self._keys[self._limit.largest()])))
+            self._shares.put(owner, key)
+            if len(self._owners) > OWNERS_MAX:
+                self._forget(self._shares.next_to_evict())
 
     def _expire(self) -> None:
         while self._owners:
@@ -54,7 +52,4 @@ class FormerOwners:
 
     def _forget(self, key: InstanceKey) -> None:
         owner, _ = self._owners.pop(key)
-        self._limit.add(owner, -1)
-        del self._keys[owner][key]
-        if not self._keys[owner]:
-            del self._keys[owner]
+        self._shares.remove(owner, key)

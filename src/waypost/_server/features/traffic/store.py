@@ -21,7 +21,7 @@ from waypost._protocol.traffic import Counts, InstanceCounts
 from waypost._server.features.traffic.majority import AGREED, Verdict, compare
 from waypost._server.features.traffic.sums import Sums, rounded, total_of
 from waypost._server.runtime.chunking import Steps
-from waypost._server.tenants import SharedLimit, tenant_of
+from waypost._server.tenants import CacheShares, SharedLimit, tenant_of
 from waypost.model import InstanceId, ServiceName
 
 SLOT_S: Final = 10
@@ -154,10 +154,8 @@ class TrafficStore:
         """The latest slot in which a series was evicted, or a series or a report was refused."""
         self._first_open = self.end
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
-        self._owned = defaultdict[str, dict[ServiceName, None]](dict)
+        self._shares = CacheShares[ServiceName](SERIES_MAX)
         """The services of each owner, starting with the one that was reported longest ago."""
-        self._shares = SharedLimit(SERIES_MAX)
-        """The number of services of each owner."""
         self._series = 0
 
     def add(
@@ -208,11 +206,8 @@ class TrafficStore:
             if not self._make_room(identity, 2):
                 return None
             service = self.services[name] = StoredService(identity, slot)
-            self._shares.add(identity)
             self._series += 1
-        owned = self._owned[service.owner]
-        owned.pop(name, None)
-        owned[name] = None
+        self._shares.put(service.owner, name)
         service.total.last = max(service.total.last, slot)
         return service
 
@@ -241,14 +236,13 @@ class TrafficStore:
         if self._series + count <= SERIES_MAX:
             return True
         self.dropped_at = max(self.dropped_at, self.end)
-        shares, largest = self._shares, self._shares.largest()
-        name = next(iter(self._owned[largest]))
-        if (tenant := tenant_of(identity)) == tenant_of(largest):
-            is_smaller = shares.held(identity) + 1 < shares.held(largest)
+        sizes, name = self._shares.sizes, self._shares.next_to_evict()
+        owner = self.services[name].owner
+        tenant, largest = tenant_of(identity), tenant_of(owner)
+        if tenant == largest:
+            is_smaller = sizes.held(identity) + 1 < sizes.held(owner)
         else:
-            is_smaller = shares.held_by_tenant(tenant) + 1 < shares.held_by_tenant(
-                tenant_of(largest)
-            )
+            is_smaller = sizes.held_by_tenant(tenant) + 1 < sizes.held_by_tenant(largest)
         if is_smaller or self._is_idle(self.services[name].total):
             self._remove(name)
         return self._series + count <= SERIES_MAX
@@ -256,10 +250,7 @@ class TrafficStore:
     def _remove(self, name: ServiceName) -> None:
         service = self.services.pop(name)
         self._series -= 1 + len(service.versions)
-        self._shares.add(service.owner, -1)
-        del self._owned[service.owner][name]
-        if not self._owned[service.owner]:
-            del self._owned[service.owner]
+        self._shares.remove(service.owner, name)
         for opened in self._open.values():
             opened.services.pop(name, None)
 

@@ -32,7 +32,7 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.runtime.chunking import cooperatively
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import CacheShares
 from waypost.model import (
     Change,
     InstanceId,
@@ -75,8 +75,7 @@ class ExpiredInstances:
         self._catalog = catalog
         self._oldest_first: OrderedDict[InstanceKey, _Expired] = OrderedDict()
         self._by_service: dict[ServiceName, dict[InstanceId, _Expired]] = {}
-        self._by_owner: dict[str, dict[InstanceKey, None]] = {}
-        self._bytes = SharedLimit(BYTES_MAX)
+        self._shares = CacheShares[InstanceKey](BYTES_MAX)
         self._checked: Revision = 0
         """The revision up to which the history has been searched."""
         self._checking = asyncio.Lock()
@@ -236,20 +235,16 @@ class ExpiredInstances:
         )
         of_service = self._by_service.setdefault(instance.service, {})
         of_service[instance.id] = self._oldest_first[key_of(record)] = expired
-        self._by_owner.setdefault(owner, {})[key_of(record)] = None
-        self._bytes.add(owner, _OVERHEAD_BYTES + len(expired.row))
+        self._shares.put(owner, key_of(record), _OVERHEAD_BYTES + len(expired.row))
         if len(of_service) > EXPIRED_MAX:
             self._forget((instance.service, next(iter(of_service))))
-        while self._bytes.total > BYTES_MAX:
-            self._forget(next(iter(self._by_owner[self._bytes.largest()])))
+        while self._shares.sizes.total > BYTES_MAX:
+            self._forget(self._shares.next_to_evict())
 
     def _forget(self, key: InstanceKey) -> None:
         expired = self._oldest_first.pop(key, None)
         if expired is not None:
-            self._bytes.add(expired.owner, -_OVERHEAD_BYTES - len(expired.row))
-            del self._by_owner[expired.owner][key]
-            if not self._by_owner[expired.owner]:
-                del self._by_owner[expired.owner]
+            self._shares.remove(expired.owner, key)
             del self._by_service[key[0]][key[1]]
             if not self._by_service[key[0]]:
                 del self._by_service[key[0]]
