@@ -42,12 +42,14 @@ def is_address(account: str) -> bool:
     return account.endswith(("@", f"@{_NO_TOKEN}"))
 
 
-def describe(party: str) -> str:
+def describe(party: str, article: str = "the") -> str:
     """Return the name of an account or a tenant, for use in an error message."""
     name, at, rule = party.partition("@")
     if at and rule in ("", _NO_TOKEN):
-        return f"the address {name}" if name else "the group of clients without a token"
-    return f"the identity {party!r}" if name else f"the trust rule {rule!r}"
+        noun = f"address {name}" if name else "group of clients without a token"
+    else:
+        noun = f"identity {party!r}" if name else f"trust rule {rule!r}"
+    return f"{article} {noun}"
 
 
 def fair_room(free: int, held: int) -> int:
@@ -103,6 +105,12 @@ class SharedLimit:
         room = self.room_of_tenant(tenant)
         return room if tenant == account else fair_room(room, self.held(account))
 
+    def has_room(self, account: str) -> bool:
+        """Return True if a unit is free for an account. The account "" is exempt from shares."""
+        if account:
+            return self.room(account) > 0
+        return self._capacity is None or self.total < self._capacity
+
     def room_of_tenant(self, tenant: str) -> int:
         """Return the number of further units that the accounts of a tenant may take together."""
         held, capacity, limit = self._by_tenant.get(tenant, 0), self._capacity, self._per_tenant
@@ -111,6 +119,12 @@ class SharedLimit:
             return max(0, limit - held)
         room = fair_room(capacity - self.total, held)
         return room if limit is None else max(0, min(room, limit - held))
+
+    def take(self, account: str) -> bool:
+        """Count one unit and return True, unless the account has no room."""
+        if has_room := self.room(account) > 0:
+            self.add(account)
+        return has_room
 
     def add(self, account: str, count: int = 1) -> None:
         """Count units without checking the limit, or release them if ``count`` is negative."""

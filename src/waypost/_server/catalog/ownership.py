@@ -160,8 +160,8 @@ def _beyond_share(
         if wants > fair_room(limit - count, has):
             return Refused(
                 Rejected.code,
-                f"T{describe(tenant)[1:]} has {has} {what}, which is its share of the registry's "
-                f"limit of {limit}. Remove unused {what}.",
+                f"{describe(tenant, 'The')} has {has} {what}, which is its share of the "
+                f"registry's limit of {limit}. Remove unused {what}.",
             )
     return None
 

@@ -337,9 +337,9 @@ class KeyOperations:
             has = self._node.catalog.owners.held_by_tenant(tenant, KEY)
             if grows > fair_room(limit - size, has):
                 raise Full(
-                    f"T{describe(tenant)[1:]} has {has >> 10} KiB of keys, which is its share of "
-                    f"the {limit >> 10} KiB of the key-value store. Delete some keys, or restart "
-                    "every node with a larger --keys-max."
+                    f"{describe(tenant, 'The')} has {has >> 10} KiB of keys, which is its share "
+                    f"of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
+                    "restart every node with a larger --keys-max."
                 )
 
 

@@ -25,8 +25,7 @@ class Slots:
 
     async def take(self, account: str) -> None:
         """Wait for a slot. The caller must release it, unless this call is canceled."""
-        if self._limit.room(account):
-            self._limit.add(account)
+        if self._limit.take(account):
             return
         granted = asyncio.get_running_loop().create_future()
         self._waiting.push(account, (account, granted))

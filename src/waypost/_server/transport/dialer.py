@@ -187,7 +187,7 @@ class Dialer:
         # Normalize the address, so that different notations of it share one connection count.
         target, account = read_address(address), DIALS_FOR.get()
         counted = self._counted.setdefault(target, SharedLimit(CONNECTIONS_PER_ADDRESS_MAX))
-        if counted.total >= CONNECTIONS_PER_ADDRESS_MAX or (account and not counted.room(account)):
+        if not counted.has_room(account):
             raise NotDialled(
                 f"This node shares {CONNECTIONS_PER_ADDRESS_MAX} connections per second to "
                 f"{address} among its tenants, and none is left for this one. Use longer intervals "

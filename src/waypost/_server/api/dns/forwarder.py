@@ -68,10 +68,7 @@ class Forwarder:
     def reserve(self, sender: str) -> Callable[[], None] | None:
         """Count a query, and return the function that ends it, or None if there is no room."""
         account = account_at(network_of(sender), is_tenant=True)
-        if not self._waiting.room(account):
-            return None
-        self._waiting.add(account)
-        return partial(self._waiting.add, account, -1)
+        return partial(self._waiting.add, account, -1) if self._waiting.take(account) else None
 
     async def forward(
         self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False

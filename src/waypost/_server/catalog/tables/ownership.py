@@ -178,6 +178,6 @@ def _refusal(party: str, usage: str, what: str, limit: int) -> Refused:
         reason = f"it must leave as many as it has of the {limit} that {describe(tenant)} may have"
     return Refused(
         Rejected.code,
-        f"T{describe(party)[1:]} has {usage}, but {reason}. Remove some, or start the nodes with "
-        f"--limit {what}=N.",
+        f"{describe(party, 'The')} has {usage}, but {reason}. Remove some, or start the nodes "
+        f"with --limit {what}=N.",
     )

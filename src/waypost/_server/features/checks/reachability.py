@@ -107,14 +107,13 @@ class Reachability:
     def _admit(self, account: str) -> None:
         if (now_s := time.monotonic()) >= self._second_ends_s:
             self._second_ends_s, self._this_second = now_s + 1, SharedLimit(TESTS_PER_S_MAX)
-        tests = self._this_second
-        if tests.total >= TESTS_PER_S_MAX or (account and not tests.room(account)):
+        if not self._this_second.has_room(account):
             raise NotDialled(
                 f"This node shares {TESTS_PER_S_MAX} address tests per second among its tenants, "
                 "and none is left for this one. Try again later.",
                 is_busy=True,
             )
-        tests.add(account)
+        self._this_second.add(account)
 
 
 @dataclass(slots=True, eq=False)
@@ -149,8 +148,7 @@ class BackgroundTests:
         """
         key = instance.service, instance.id
         self._latest.pop(key, None)
-        is_full = self._queued.total >= QUEUED_MAX or (account and not self._queued.room(account))
-        if is_full or self._is_closed:
+        if self._is_closed or not self._queued.has_room(account):
             return
         if len(self._latest) >= _RETAINED_MAX:
             del self._latest[next(iter(self._latest))]

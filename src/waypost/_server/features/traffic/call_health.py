@@ -109,9 +109,8 @@ class CallHealth:
         """Add the calls of a validated report."""
         vote = self._votes.get(service, {}).get(identity)
         if vote is None:
-            if not self._limit.room(identity):
+            if not self._limit.take(identity):
                 return
-            self._limit.add(identity)
             vote = self._votes.setdefault(service, {})[identity] = _Vote()
         vote.add(counts, now_s)
 

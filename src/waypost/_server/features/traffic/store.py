@@ -334,10 +334,7 @@ class TrafficStore:
 
 def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
     """Add a row to a table, or return None if the identity already has its share of ``rows``."""
-    if not rows.room(identity):
-        return None
-    rows.add(identity)
-    return table.setdefault(key, Sums())
+    return table.setdefault(key, Sums()) if rows.take(identity) else None
 
 
 def _add_totals(

@@ -231,9 +231,9 @@ class Usage:
             remedy = f"start the nodes with --limit {option}=N"
         else:
             remedy = "raise the node's open-file limit" if what == FILES else "use another node"
-        party = describe(self.account) if is_own else tenant
+        party = describe(self.account if is_own else self._tenant_name, "The")
         return Overloaded(
-            f"T{party[1:]} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s
+            f"{party} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s
         )
 
 

@@ -147,9 +147,7 @@ class Comparison:
     def add(self, identity: str, new: Counts, old: Counts) -> None:
         """Add one report's calls to the new and the old version."""
         if identity not in self._consumers:
-            if self._shares.room(identity):
-                self._shares.add(identity)
-            else:
+            if not self._shares.take(identity):
                 identity = "" if (tenant := tenant_of(identity)) == identity else tenant
             self._consumers.setdefault(identity, _Consumer())
         consumer = self._consumers[identity]
