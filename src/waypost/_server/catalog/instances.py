@@ -228,8 +228,8 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
         return found
     author = catalog.identities.by_name.get(catalog.services.author.name)
     key = command.service, command.id
-    if author and author.grants.nomad and (share := catalog.owners.owned.get(key)):
-        catalog.applied.removed_by_nomad.append((key, share.owner))
+    if author and author.grants.nomad and (owner := catalog.owners.owner_of(key)):
+        catalog.applied.removed_by_nomad.append((key, owner))
     remove(catalog, *found, WHY_DEREGISTERED)
     return 0
 

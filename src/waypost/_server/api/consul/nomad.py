@@ -1,4 +1,4 @@
-"""The ``nomad`` grant, with which a Nomad client looks after the jobs on its machine.
+"""The ``nomad`` grant, with which a Nomad client manages the services of the jobs on its machine.
 
 The grant covers the services on one machine whose ids have Nomad's prefix, and applies only to
 ``/v1/agent``. It follows ``sync`` in Nomad's ``command/agent/consul/service_client.go``:
@@ -11,8 +11,7 @@ The grant covers the services on one machine whose ids have Nomad's prefix, and 
   The id contains the allocation's id, so one job cannot obtain another's name in this way.
 """
 
-from collections.abc import Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,7 +22,7 @@ from waypost._server.api.consul.catalog_view import may_change
 from waypost._server.api.consul.names import qualified_id, service_id_of
 from waypost._server.catalog.permissions import denied
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, using_principal
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
@@ -64,7 +63,7 @@ def cleaning_up(
     if not is_nomad_of(node):
         raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
     grants = Grants(operate=(record.instance.service,))
-    return _using(principal.acting_as(replace(principal.identity, grants=grants)))
+    return using_principal(principal.acting_as(replace(principal.identity, grants=grants)))
 
 
 def restoring(
@@ -78,13 +77,4 @@ def restoring(
     job = features.registry.node.catalog.identities.by_name.get(name)
     if job is None or not job.credentials or job.grants.admin:
         return nullcontext()
-    return _using(principal.acting_as(job))
-
-
-@contextmanager
-def _using(principal: Principal) -> Generator[None]:
-    before = PRINCIPAL.set(principal)
-    try:
-        yield
-    finally:
-        PRINCIPAL.reset(before)
+    return using_principal(principal.acting_as(job))

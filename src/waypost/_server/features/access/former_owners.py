@@ -30,9 +30,7 @@ class FormerOwners:
 
     def owner_of(self, key: InstanceKey) -> str:
         """Return the present or former owner of an instance, or "" if neither is known."""
-        if share := self._node.catalog.owners.owned.get(key):
-            return share.owner
-        return self._owners.get(key, ("", 0))[0]
+        return self._node.catalog.owners.owner_of(key) or self._owners.get(key, ("", 0))[0]
 
     def _applied(self, _: Revision, applied: Applied) -> None:
         for key, owner in applied.removed_by_nomad:

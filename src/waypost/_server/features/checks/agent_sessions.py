@@ -39,10 +39,14 @@ from waypost._protocol.health_checks import (
     validate_node,
 )
 from waypost._server.catalog.state import Applied
-from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require_request
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    Principal,
+    require_request,
+    using_principal,
+)
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
@@ -56,6 +60,7 @@ RUN_AGENT: Final = "run the agent of"
 _LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
 _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
 _VERSION_BYTES: Final = 8
+"""The size of a listing's random version, with which two versions practically never collide."""
 _REVOKING: Final = (
     AddCredential,
     DropTrustRule,
@@ -140,11 +145,8 @@ class AgentOperations:
 
     async def _renew_session(self, name: NodeName) -> None:
         # Reviving a session is a write, and the results may have used up the agent's write rate.
-        before = PRINCIPAL.set(None)
-        try:
+        with using_principal(None):
             await self._checks.report("", "", ALIVE, "passing", ALIVE_OUTPUT, node=name)
-        finally:
-            PRINCIPAL.reset(before)
 
     async def store(self, batch: wire.AgentResults) -> None:
         """Commit the results of the checks that run on this agent, and ignore all others.
@@ -205,9 +207,8 @@ class AgentOperations:
         return states
 
     def _owner_of(self, state: CheckState) -> str:
-        resource = (NODE, state.node) if state.node else (state.service, state.id)
-        share = self._node.catalog.owners.owned.get(resource)
-        return "" if share is None else share.owner
+        key = state.service, state.id, state.node, state.check.id
+        return self._node.catalog.owners.owner_of_check(key)
 
     async def _fail(self, states: list[CheckState], output: str) -> None:
         """Make checks critical because no result will arrive for them."""

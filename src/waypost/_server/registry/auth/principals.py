@@ -9,7 +9,8 @@ again here, and it is retried once.
 """
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
@@ -315,6 +316,16 @@ class _PrincipalWrite(msgspec.Struct):
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         self.owner.failed(request_id, error)
+
+
+@contextmanager
+def using_principal(principal: Principal | None) -> Generator[None]:
+    """Replace the current request's principal for the duration of the ``with`` block."""
+    before = PRINCIPAL.set(principal)
+    try:
+        yield
+    finally:
+        PRINCIPAL.reset(before)
 
 
 def current_account() -> str:

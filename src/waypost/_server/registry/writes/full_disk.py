@@ -150,9 +150,8 @@ def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
         case commands.ActFor():
             return command.name
         case commands.Expire() | commands.Suspect():
-            share = catalog.owners.owned.get((SESSION, command.session))
+            return catalog.owners.owner_of((SESSION, command.session))
         case commands.ReportCheck() | commands.ReapCheck():
-            share = catalog.owners.owned.get((command.service, command.id))
+            return catalog.owners.owner_of((command.service, command.id))
         case _:
             return ""
-    return "" if share is None else share.owner
