@@ -22,10 +22,7 @@ from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60
 URLS = [
-    *(
-        f"{backend_type}://h?"
-        for backend_type in ("consul", "eureka", "kubernetes", "nacos", "waypost")
-    ),
+    *("consul://h?", "eureka://h?", "kubernetes://h?flat=true&", "nacos://h?", "waypost://h?"),
     *(f"etcd://h?layout={each}&" for each in ("grpc", "go-zero", "dynamo")),
     *(f"zookeeper://h?layout={each}&" for each in ("curator", "spring", "dubbo")),
 ]
