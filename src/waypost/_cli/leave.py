@@ -84,8 +84,8 @@ async def force_leave(registry: "waypost.Registry", machine: str) -> None:
     _print_result(f"Removed the machine {machine}.", machine=machine)
 
 
-def _print_result(words: str, **details: str) -> None:
+def _print_result(message: str, **details: str) -> None:
     if output.is_for_people():
-        echo(words)
+        echo(message)
     else:
         output.print_json({"event": "left", **details})

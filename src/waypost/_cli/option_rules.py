@@ -132,7 +132,7 @@ def _problems(context: click.Context, rules: tuple[Rule, ...]) -> Iterator[str]:
             if isinstance(rule, Needs):
                 if not holding(rule.others):
                     needed = " or ".join(rule.others.split())
-                    yield f"{term} requires {needed}. Add that, or remove {term}."
+                    yield f"{term} requires {needed}. Add it, or remove {term}."
                 continue
             if isinstance(rule, Alone):
                 others = [name for name in given if name not in (term, *_COMMON)]
@@ -168,9 +168,10 @@ def _holds(term: str, given: dict[str, object]) -> bool:
 
 
 def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
-    """Report the values that a later one replaces, which is no error because scripts rely on it.
+    """Warn if an option that takes one value is repeated.
 
-    Nobody expects two numbers in a range, such as a listener's ports, to be combined.
+    It is not an error, because scripts override earlier options in this way. Integer ranges, such
+    as ports, cause no warning, because users do not expect two of them to be combined.
     """
     _, _, order = context.command.make_parser(context).parse_args(list(arguments))
     for option, count in Counter(order).items():

@@ -77,7 +77,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Keep FILE in existence only while the sync works, for a readiness probe.",
+    help="Create FILE while the sync works and delete it otherwise, for a readiness probe.",
 )
 @click.option("-v", "--verbose", count=True, help="Log every write.")
 @json_option

@@ -5,7 +5,7 @@ that a value cannot imitate the segments that follow. The only exception is a la
 which matches the rest of the value.
 
 Invariant: a valid glob matches a value in at most one way. ``{name}`` is therefore unambiguous,
-and the time for a match is linear in the length of the value, which is not yet verified.
+and a match takes linear time. That matters because claims are matched before a JWT is verified.
 """
 
 import json
@@ -23,7 +23,7 @@ _PLACEHOLDERS: Final = re.compile(r"(\*|\{any\}|\{name\})")
 _AMBIGUOUS: Final = re.compile(r"\*[^:/]*\*|\*[\w.-]*\{name\}|\{name\}[\w.-]*\*", re.ASCII)
 """Two wildcards in one segment, or a wildcard that could take a part of the name."""
 _COMPILED_MAX: Final = 512
-"""The number of cached globs, which is enough for the most claims of the most rules."""
+"""The number of cached globs, which is ``RULES_MAX`` times ``CLAIMS_MAX``."""
 
 Claims = dict[str, str | tuple[str, ...]]
 """The text of each claim, or the texts of its items if it is a list, by name or JSON pointer."""

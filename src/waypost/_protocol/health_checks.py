@@ -334,7 +334,7 @@ def _why_unlisted(state: CheckState) -> str:
 
 
 def abbreviated(text: str) -> str:
-    """Return a text of at most 64 characters that is equal only for equal texts."""
+    """Return a text unchanged if it is shorter than its SHA-256 hash, or else that hash."""
     return text if len(text) < 64 else sha256(text.encode(errors="replace")).hexdigest()
 
 

@@ -110,11 +110,11 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the holder has ended the token, which then does not count as expired."""
     downtime: Downtime | None = None
     claims: Claims = {}
-    """The claims that a trust rule has accepted, by which a changed rule judges the token."""
+    """The claims that a trust rule has accepted. They are checked again if the rule changes."""
     is_shared: bool = False
     """Whether several logins may have received the token, so that a logout must not end it."""
     lifetime_ms: int = 0
-    """The lifetime that an admin has requested, by which a repeated request is recognized."""
+    """The lifetime that an admin has requested, which makes a repeated request recognizable."""
 
     @property
     def latest_ms(self) -> int:
@@ -137,7 +137,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The limits on the resources that one identity may store in the registry."""
+    """The limits on the resources that one tenant may store in the registry."""
 
     instances: int
     checks: int

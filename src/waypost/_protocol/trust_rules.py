@@ -55,7 +55,7 @@ _OWNER_CLAIMS: Final = {
     ),
     "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
 }
-"""The issuers that sign for anyone and any audience, and the claims that start with the owner."""
+"""The public issuers, each with the claims whose value starts with a repository's owner."""
 _RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -83,7 +83,7 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     leeway_ms: int = LEEWAY_MS
     """How long a JWT is accepted before and after its period of validity."""
     serial: int = 0
-    """A number that the catalog changes with the rule and on a revocation, to get new tokens."""
+    """A number that changes with the rule and on a revocation, so that logins get new tokens."""
 
     @property
     def globs(self) -> tuple[tuple[str, str], ...]:

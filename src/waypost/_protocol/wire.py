@@ -295,7 +295,7 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_lost_checks: bool = False
     """True if the agent has long been unable to list its checks or to send their results."""
     key: bytes = b""
-    """The secret that the agent stores, from which its id follows."""
+    """The secret that the agent stores, from which its id is derived."""
     run: str = ""
     """A random value that differs for each process of the agent."""
     accepted_by: str = ""
@@ -873,7 +873,7 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The numbers of the things that the change or removal of a trust rule has ended."""
+    """The counts of everything that ended because a trust rule was changed or removed."""
 
     identities: int = 0
     tokens: int = 0

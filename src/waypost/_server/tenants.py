@@ -2,7 +2,17 @@
 
 A *tenant* is a static identity, or a trust rule with all of its subjects. The clients without a
 token form one more tenant, whose subjects are their addresses. The *account* that a use counts
-toward is therefore an identity's name, or the result of ``account_at``.
+toward is therefore an identity's name, or the result of ``account_at``. A *party* is an account or
+a tenant. The names have these forms:
+
+====================================== ============= ============
+Client                                 Account       Tenant
+====================================== ============= ============
+A static identity                      ``NAME``      ``NAME``
+A subject of a trust rule              ``NAME@RULE`` ``@RULE``
+No token                               ``ADDRESS@*`` ``@*``
+No token, where none is needed         ``ADDRESS@``  ``ADDRESS@``
+====================================== ============= ============
 
 Shares follow the dynamic threshold of Choudhury and Hahne ("Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", 1998): a party may hold no more than it leaves free. One tenant can
@@ -22,7 +32,7 @@ _T = TypeVar("_T")
 
 
 def tenant_of(account: str) -> str:
-    """Return a key that is equal for all accounts that one party may be able to create."""
+    """Return the name of the tenant that an account belongs to."""
     if "@" not in account:  # Every write passes here, and most have a static identity.
         return account
     rule = rule_name_of(account)

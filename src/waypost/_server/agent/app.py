@@ -166,7 +166,7 @@ class Agent:
 
 
 def _load_key(data_dir: Path | None) -> bytes:
-    """Return the secret from which the agent's id follows, and store it at the first start."""
+    """Return the secret from which the agent's id is derived. Store it at the first start."""
     content = secrets.token_hex(16).encode()
     if data_dir is not None:
         file = data_dir / KEY_FILE

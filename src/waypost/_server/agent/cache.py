@@ -39,6 +39,7 @@ _ENTRY_BYTES: Final = 1_024
 """The approximate memory that an entry uses in addition to its subject and body."""
 _CHECKSUM_BYTES: Final = 4
 _RANKS: Final = range(4)
+"""The values of ``Entry.rank``, in the order of eviction."""
 
 Key = tuple[bytes, bytes]
 """The owner and the subject of an entry."""
@@ -81,7 +82,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
 
     @property
     def rank(self) -> int:
-        """The value of the entry. DNS ranks highest, because no token can protect its answers."""
+        """The position in the order of eviction. DNS is last, as its clients have no tokens."""
         return 0 if self.is_spare else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
 
     @property

@@ -39,7 +39,7 @@ log = logging.getLogger("waypost.agent")
 PROBES_MAX: Final = 512
 """The limit on concurrent probes, and on probes per second, which leaves most of a core free."""
 SKIPPED_S: Final = 30.0
-"""How long a check keeps its status without a probe. Three default timeouts fit in this time."""
+"""How long a check keeps its status without a probe. It is three times the default timeout."""
 BATCH_BYTES: Final = 64 << 10
 """The size of a batch of results, which takes a node a few milliseconds to store."""
 _RESULT_BYTES: Final = 1_024

@@ -261,7 +261,7 @@ class Journal:
         content = entry.request.target, entry.request.body
         for other in self._about(entry.kind, entry.id):
             if other.position > entry.position:
-                # The later request may have overtaken this one, and must have the last word.
+                # The later request may have overtaken this one, so it must be sent again.
                 self._set_pending(other, other.is_pending or has_effect)
                 continue
             # A client whose token is rotated sends the same request with each token.

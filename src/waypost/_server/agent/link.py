@@ -12,7 +12,7 @@ IDLE_S: Final = 60.0
 
 
 class Link:
-    """The connection for one kind of work, which therefore cannot delay any other kind."""
+    """A separate connection for one kind of work, so that this work delays no other kind."""
 
     def __init__(self, connect: Callable[[], Awaitable[Connection]]) -> None:
         self._connect = connect

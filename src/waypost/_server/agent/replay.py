@@ -32,7 +32,7 @@ RETRY_S: Final = 0.9
 ROUND_MAX: Final = 64
 """The number of requests after which the turns are assigned again, to include new requests."""
 LOGGED_MAX: Final = 10
-"""The number of rejections that are logged per tenant and minute, which shows their causes."""
+"""The number of rejections that are logged per tenant and minute, enough to show their causes."""
 _LOOKUP_S: Final = 0.1
 """How long a request waits for the account of its token. It is several round trips."""
 

@@ -61,7 +61,7 @@ BATCH_S: Final = 0.02
 RETURN_S: Final = 2.0
 """How long unsent results may keep a session expired. Sending a few batches takes less time."""
 LISTED_BYTES_PER_S: Final = 4 << 20
-"""The limit on listings, so that checks that change constantly cost a node little."""
+"""The maximum rate of listings, which bounds a node's work if checks change constantly."""
 LOST_CHECKS_S: Final = 30.0
 """How long results or listings may fail while the session is open, before the checks fail too.
 
@@ -132,10 +132,8 @@ class AgentSession:
         """The time until which unsent failures keep the session expired."""
         self._failing_s: dict[int, float] = {}
         """The time since which each kind of request about checks has been failing."""
-        self._listed_version = b""
-        self._listed = wire.AgentEntries([], {}, {})
         self._listed_mark = 0
-        """The journal's position when ``_listed`` was last known to be current."""
+        """The journal's position when the latest listing was last known to be current."""
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
         self._reconciled_s: float | None = None
@@ -408,26 +406,26 @@ class AgentSession:
 
     async def _keep_reconciling(self) -> None:
         """After each report, list the machine's entries if they have changed, and compare them."""
-        link = self.new_link()
+        link, listed, version = self.new_link(), wire.AgentEntries([], {}, {}), b""
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
             state, mark, connection, body = self._state, self._state_mark, self.connection, None
             if state is None:
                 continue
-            if state.version != self._listed_version:
+            if state.version != version:
                 body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
                     continue
-                self._listed, self._listed_version = wire.decode_agent_entries(body), state.version
-                self._checks.update(self._listed.probed)
+                listed, version = wire.decode_agent_entries(body), state.version
+                self._checks.update(listed.probed)
                 self._are_results_due.set()  # A restored registry can have outdated results.
             self._listed_mark = mark
-            if self._journal.reconcile(state.session, self._listed, mark) and self._has_pending():
+            if self._journal.reconcile(state.session, listed, mark) and self._has_pending():
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:
                 self._reconciled_s, self._why = time.monotonic(), _CATCHING_UP
-            self._replay.resume(self._listed, mark)
+            self._replay.resume(listed, mark)
             self._update_sync()
             listing_s = len(body or b"") / LISTED_BYTES_PER_S
             await asyncio.sleep(listing_s + len(self._journal) / RECONCILED_PER_S)

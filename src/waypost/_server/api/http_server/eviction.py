@@ -2,7 +2,7 @@
 
 The clients behind a proxy or an agent have one address, and a request shows its token only after it
 has arrived. Refusing the newest connection would therefore let a flood lock out every tenant at
-that address. The oldest connection is closed instead, which is rarely that of a working client.
+that address. The oldest connection is closed instead, which rarely belongs to an active client.
 """
 
 from collections import OrderedDict

@@ -68,7 +68,7 @@ class OwnerTable:
         self._rule_totals: dict[str, Share] = {}
         """The total of each tenant that has subjects. Any other tenant is a single identity."""
         self._by_kind = Counter[tuple[str, str]]()
-        """Each tenant's bytes of keys, and its numbers of lock sessions and of nodes."""
+        """The usage of each tenant and kind in ``_CAPPED``. See ``held_by_tenant``."""
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)

@@ -67,7 +67,7 @@ class NearMiss(NamedTuple):
 
 
 class RefusalLog:
-    """The reasons that a node has logged in the current minute."""
+    """A log that omits repeated reasons, and limits the number of lines per minute."""
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock

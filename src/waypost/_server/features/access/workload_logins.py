@@ -4,8 +4,8 @@ Cluster time is divided into periods of a third of the rule's lifetime. All logi
 in one period receive the same token, which is derived from the cluster secret. Only the first of
 them writes to the log, so the stored state does not grow with the number of replicas or logins.
 A Consul client receives its own token instead, because it logs out when it stops. Nomad forgets
-some of these tokens, and a forgotten token cannot be told from an idle one. At a limit, no token is
-therefore ended, and the login receives a shared token.
+some of these tokens, but a forgotten token looks like an idle one. A login at the limit therefore
+receives a shared token, instead of replacing an older one.
 
 A token records the claims that its rule has accepted, so that a change of the rule can end the
 tokens of one subject and keep those of another subject with the same name.
@@ -48,7 +48,7 @@ _PERIODS: Final = 3
 RECORDED_BYTES_MAX: Final = 1_024
 """The maximum size of the claims that a token records. A GitHub workflow needs about 200."""
 SEPARATE_TOKENS_MAX: Final = 32
-"""The number of tokens from which an identity's subjects share one that records no claims.
+"""The number of shared tokens per identity after which logins get one that records no claims.
 
 Any number of subjects can therefore have the same name.
 """

@@ -1,8 +1,8 @@
 """Decide which agent has a machine's name, and remove the machines that are gone.
 
-An agent stores a random *key*, from which its public id follows. Each of its processes has a random
-*run*. The session records the run, and a hash of the key and the name. Another agent can copy an
-id, but not that hash, so it cannot pose as a copy of the machine.
+An agent stores a random *key*, from which its public id is derived. Each of its processes has a
+random *run*. The session records the run, and a hash of the key and the name. Another agent can
+copy an id, but not that hash, so it cannot pose as a copy of the machine.
 
 An agent that reports under a name gets these results:
 
@@ -11,7 +11,7 @@ The name's session          Same address               Other address
 =========================== ========================== =================================
 Alive, of this run          Renewed                    Moved
 Alive, of another run       Inherited by a new process Refused
-Expired, with this key      Inherited                  The old address's instances go
+Expired, with this key      Inherited                  Its old instances are removed
 Expired, with another key   Inherited                  The old machine is removed
 =========================== ========================== =================================
 
@@ -103,7 +103,7 @@ class Machines:
                 "Serf Health Status",
                 ttl_ms=SESSION_TTL_MS,
                 deregister_after_ms=REMOVE_AFTER_MS,
-                external=f"{report.run} {_proof(report.key, report.name)}",
+                external=_holder_of(report),
                 registered_from=report.address,
             )
             # The catalog refuses this write if another agent has taken the name meanwhile.
@@ -187,14 +187,19 @@ def _id_of(key: bytes) -> str:
     return str(uuid.UUID(bytes=sha256(b"id " + key).digest()[:16], version=4)) if key else ""
 
 
-def _proof(key: bytes, name: NodeName) -> str:
+def _key_hash(key: bytes, name: NodeName) -> str:
     return sha256(sha256(key).digest() + name.encode()).hexdigest()[:32]
 
 
+def _holder_of(report: wire.AgentReport) -> str:
+    """Return the text by which a session identifies the process that sent a report."""
+    return f"{report.run} {_key_hash(report.key, report.name)}"
+
+
 def _has_key(session: CheckState, key: bytes) -> bool:
-    return bool(key) and session.check.external.endswith(_proof(key, session.node))
+    return bool(key) and session.check.external.endswith(_key_hash(key, session.node))
 
 
 def _is_held_by(session: CheckState, report: wire.AgentReport) -> bool:
-    is_same_run = session.check.external == f"{report.run} {_proof(report.key, report.name)}"
+    is_same_run = session.check.external == _holder_of(report)
     return is_same_run and (bool(report.run) or session.check.registered_from == report.address)

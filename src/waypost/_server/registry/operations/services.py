@@ -116,7 +116,7 @@ class NodeRegistry:
             node: A started node.
             sites: The copies of the other sites, if there are any.
             addresses: The server's table of open ports, which changes as listeners start.
-            limits: The limits of each identity, or None for the defaults.
+            limits: The limits of each tenant, or None for the defaults.
         """
         self.node = node
         self._sites = sites

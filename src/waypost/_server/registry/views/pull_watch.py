@@ -18,11 +18,7 @@ from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024
-"""The maximum number of event streams per node.
-
-A single identity may open at most half of this number, so that streams remain available to other
-clients.
-"""
+"""The maximum number of event streams per node. Each tenant has a share (see ``tenants``)."""
 _PENDING_CHANGES_MAX: Final = 256
 """The number of buffered changes at which delivery to a stream is paused.
 

@@ -5,8 +5,8 @@ the current segment is still free. This reserve is spent only on writes that kee
 instances accurate, so that consumers do not keep calling a provider that has crashed or left. These
 writes go through the log as usual, so every API and every watch sees them.
 
-Many of these writes can be repeated at will, so each tenant has two accounts: one for the writes of
-its clients, and one for the writes that nodes make about its sessions and checks. An account may
+Many of these writes can be repeated at will, so each tenant has two budgets: one for the writes of
+its clients, and one for the writes that nodes make about its sessions and checks. A budget may
 spend only half as much as is still free, so it gets at most a third of the reserve. This is a
 stricter form of the rule in ``tenants``. A subject's spending counts twice, so that it leaves half
 of its tenant's part to the other subjects.
@@ -67,7 +67,7 @@ The entry, its commit record and the mark of its sync each fill up a sector of 5
 WRITE_BYTES: Final = 32
 """The space for the sequence number and the headers of one write."""
 
-_Account = tuple[str, bool]
+_Budget = tuple[str, bool]
 """An identity or a tenant, and whether its clients sent the write rather than a node."""
 
 
@@ -76,13 +76,13 @@ class Reserve:
 
     def __init__(self, has_room: Callable[[int], bool]) -> None:
         self._has_room = has_room
-        self._spent: Counter[_Account] = Counter()
+        self._spent: Counter[_Budget] = Counter()
 
     def reject_others(self, replica: Replica) -> None:
         """Fail the writes of the open batch that may not use the reserve, and count the rest."""
         batch = replica.take_open()
         items = batch.items
-        charged: set[_Account] = set()
+        charged: set[_Budget] = set()
         allowed = [
             self._admit(item, replica.catalog, charged, is_carried_over=number < batch.admitted)
             for number, item in enumerate(items)
@@ -102,11 +102,11 @@ class Reserve:
         replica.mark_admitted()
 
     def _admit(
-        self, item: Item, catalog: Catalog, charged: set[_Account], *, is_carried_over: bool
+        self, item: Item, catalog: Catalog, charged: set[_Budget], *, is_carried_over: bool
     ) -> bool:
-        """Charge a write to its account and return True, unless the write is not allowed.
+        """Charge a write to its budget and return True, unless the write is not allowed.
 
-        The accounts in ``charged`` have already been charged for the overhead of this entry. A
+        The budgets in ``charged`` have already been charged for the overhead of this entry. A
         write that did not fit in the previous entry has already been charged for its own size.
         """
         part, write, _, _, origin, protocol = item
@@ -118,15 +118,15 @@ class Reserve:
             return True
         is_sent = bool(protocol) or isinstance(first, commands.ActFor)
         size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
-        spent: dict[_Account, int] = {}
-        for account in ((identity, is_sent), (tenant_of(identity), is_sent)):
-            spent[account] = self._spent[account] + (0 if account in charged else ENTRY_BYTES)
-            spent[account] += 0 if is_carried_over else size
+        spent: dict[_Budget, int] = {}
+        for budget in ((identity, is_sent), (tenant_of(identity), is_sent)):
+            spent[budget] = self._spent[budget] + (0 if budget in charged else ENTRY_BYTES)
+            spent[budget] += 0 if is_carried_over else size
         # Other writes may have used the space since this write was accepted.
         if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())):
             return False
-        for account, total in spent.items():
-            self._spent[account] = total
+        for budget, total in spent.items():
+            self._spent[budget] = total
         charged.update(spent)
         return True
 
