@@ -175,7 +175,7 @@ def _refusal(party: str, usage: str, what: str, limit: int) -> Refused:
     tenant = tenant_of(party)
     reason = f"the limit is {limit}"
     if tenant != party:
-        reason = f"it must leave as many as it has of the {limit} that {describe(tenant)} may have"
+        reason = f"that exceeds its share of the {limit} that {describe(tenant)} may have"
     return Refused(
         Rejected.code,
         f"{describe(party, 'The')} has {usage}, but {reason}. Remove some, or start the nodes "
