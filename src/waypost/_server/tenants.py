@@ -207,13 +207,16 @@ class FairQueue(Generic[_T]):
     def pop(self, limit: SharedLimit | None = None) -> _T | None:
         """Remove and return the next item, or None if there is none.
 
-        With a ``limit``, skip each tenant whose next account has no room.
+        With a ``limit``, skip the accounts that have no room.
         """
         for tenant, accounts in self._tenants.items():
-            account, items = next(iter(accounts.items()))
-            accounts.move_to_end(account)
-            if limit is None or limit.room(account):
-                item, _ = items.popitem(last=False)
+            if limit is not None and not limit.room_of_tenant(tenant):
+                continue
+            # Each skipped account holds some units, so the limit also bounds this search.
+            account = next((each for each in accounts if limit is None or limit.room(each)), None)
+            if account is not None:
+                accounts.move_to_end(account)
+                item, _ = (items := accounts[account]).popitem(last=False)
                 if not items:
                     del accounts[account]
                 self._tenants.move_to_end(tenant)

@@ -77,6 +77,15 @@ def test_queue_skips_a_tenant_without_room() -> None:
     assert [queue.pop(limit), queue.pop(limit), queue.pop()] == ["web", None, "guest"]
 
 
+def test_subject_without_room_does_not_hold_back_the_others_of_its_rule() -> None:
+    queue, limit = FairQueue[str](), SharedLimit(per_tenant=8)
+    fill(limit, "slow@ci")
+    for account in ("slow@ci", "fast@ci"):
+        queue.push(account, account)
+
+    assert [queue.pop(limit), queue.pop(limit), queue.pop()] == ["fast@ci", None, "slow@ci"]
+
+
 def test_turns_go_to_tenants_first_and_to_their_subjects_second() -> None:
     queue = ["a@ci", "a@ci", "b@ci", "c@ci", "web", "web"]
 
