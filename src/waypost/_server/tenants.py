@@ -21,7 +21,7 @@ configured. The same rule divides the part of a tenant among its subjects.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
 from waypost._protocol.trust_rules import rule_name_of
@@ -224,6 +224,22 @@ class FairQueue(Generic[_T]):
                     del self._tenants[tenant]
                 return item
         return None
+
+    def drain(self) -> Iterator[_T]:
+        """Remove and yield the items of one tenant after another, and likewise of its subjects.
+
+        A caller that stops when its time is up divides time instead of items, because the next
+        call begins with the next tenant. Items that an account adds in its turn wait for that call.
+        """
+        for _ in range(len(self._tenants)):
+            tenant, accounts = next(iter(self._tenants.items()))
+            self._tenants.move_to_end(tenant)
+            for _ in range(len(accounts)):
+                account, items = next(iter(accounts.items()))
+                accounts.move_to_end(account)
+                for _ in range(len(items)):
+                    self.remove(account, item := next(iter(items)))
+                    yield item
 
     def remove(self, account: str, item: _T) -> None:
         """Remove an item that is in the queue."""

@@ -6,18 +6,23 @@ between steps, and queues its remaining steps when the budget is spent. Each ite
 of ``TIME_SLICE_S`` for each ``Priority``, and one for the work that sockets and timers start. A
 long queue therefore delays only the work in that queue.
 
+The tenants in a queue take turns of up to one slice, however many connections each of them has. The
+node's own work, fan-outs and the clients without limits share the account "".
+
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from enum import IntEnum
 from functools import partial
+from itertools import islice
 from time import perf_counter, thread_time
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+
+from waypost._server.tenants import FairQueue
 
 TIME_SLICE_S: Final = 0.002
 """The length of a slice.
@@ -36,10 +41,12 @@ STALL_WINDOW_S: Final = 60.0
 """The minimum time for which a stall is reported. It covers the usual scrape intervals."""
 
 Callback = Callable[[], object]
+ACCOUNT: Final = ContextVar("account", default="")
+"""The account in whose turns the current task resumes after it has waited for a slice."""
 
 
 class Priority(IntEnum):
-    """The queues of a scheduler. Each is served in round-robin order."""
+    """The queues of a scheduler."""
 
     URGENT = 0
     """Requests that may renew a lease or test whether the node is alive."""
@@ -53,7 +60,7 @@ class Scheduler:
     """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it."""
 
     def __init__(self) -> None:
-        self._queues = [deque[Callback]() for _ in Priority]
+        self._queues = [FairQueue[Callback]() for _ in Priority]
         self._together: list[Callback] = []
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
@@ -100,9 +107,11 @@ class Scheduler:
         self._is_spent = left_s <= 0
         return not self._is_spent
 
-    def defer(self, callback: Callback, priority: Priority = Priority.BULK) -> None:
-        """Queue a callback for a later iteration. It runs in an empty ``contextvars`` context."""
-        self._queues[priority].append(callback)
+    def defer(
+        self, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
+    ) -> None:
+        """Queue a callback unless it is queued. It runs in an empty ``contextvars`` context."""
+        self._queues[priority].push(account, callback)
         if not self._is_scheduled:
             self._schedule()
 
@@ -147,8 +156,8 @@ class Scheduler:
             self._schedule()
             for queue in filter(None, self._queues):
                 self._begin_slice()
-                for _ in range(min(len(queue), _STEPS_MAX)):
-                    queue.popleft()()
+                for callback in islice(queue.drain(), _STEPS_MAX):
+                    callback()
                     if not self.has_time():
                         break
         self._begin_slice()
@@ -182,12 +191,13 @@ class Wakeup(asyncio.Future[None]):
     Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates.
     """
 
-    __slots__ = ("_is_queued", "_priority", "_resume", "_scheduler")
+    __slots__ = ("_account", "_is_queued", "_priority", "_resume", "_scheduler")
 
     def __init__(self, slices: Scheduler, priority: Priority = Priority.BULK) -> None:
         super().__init__()
         self._scheduler = slices
         self._priority = priority
+        self._account = ACCOUNT.get()
         self._is_queued = False
         self._resume: tuple[Callable[[Any], object], Context] | None = None
 
@@ -195,7 +205,7 @@ class Wakeup(asyncio.Future[None]):
         """Queue the task to be resumed, unless it is already queued, and return this future."""
         if not self._is_queued:
             self._is_queued = True
-            self._scheduler.defer(self._run, self._priority)
+            self._scheduler.defer(self._run, self._priority, self._account)
         return self
 
     def cancel(self, msg: Any | None = None) -> bool:

@@ -5,11 +5,13 @@ from functools import partial
 
 import pytest
 
+from tests.support.waiting import wait_until
 from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._server.registry.reads import shared
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.runtime.scheduler import TIME_SLICE_S, Priority, Wakeup, scheduler
+from waypost._server.tenants import FairQueue
 
 
 async def test_long_tasks_share_one_budget() -> None:
@@ -72,6 +74,30 @@ async def test_urgent_work_does_not_wait_for_other_queues() -> None:
     await Wakeup(slices, Priority.URGENT).wake()
 
     assert done == []
+
+
+async def test_tenant_with_many_callbacks_gets_one_turn() -> None:
+    slices, done = scheduler(), list[str]()
+
+    def step(account: str) -> None:
+        work(TIME_SLICE_S)
+        done.append(account)
+
+    for account in [f"{number % 3}@evil" for number in range(9)] + ["web"]:
+        slices.defer(partial(step, account), account=account)
+    await wait_until(lambda: len(done) == 10, "all callbacks have run")
+
+    assert done[:4] == ["0@evil", "web", "1@evil", "2@evil"]
+
+
+def test_turn_lasts_until_the_time_is_up() -> None:
+    """Thousands of short callbacks must not each wait for another tenant's whole slice."""
+    queue = FairQueue[int]()
+    for number, account in enumerate(["a@web", "hog", "b@web", "a@web", "hog"]):
+        queue.push(account, number)
+
+    assert list(queue.drain()) == [0, 3, 2, 1, 4]
+    assert not queue
 
 
 async def test_longest_stall_is_measured_in_cpu_time() -> None:

@@ -39,6 +39,7 @@ from waypost._server.api.http_server.request import (
     RequestHead,
 )
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
+from waypost._server.api.http_server.tokens import sent_token, unparsed_token
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ConnectionTracker, host_of
 from waypost._server.registry.auth.limits import UNFINISHED
@@ -358,7 +359,18 @@ class HttpConnection(asyncio.Protocol):
     def _defer(self) -> None:
         if not self._is_deferred:
             self._is_deferred = True
-            self._scheduler.defer(self._continue, self._priority())
+            self._scheduler.defer(self._continue, self._priority(), self._account())
+
+    def _account(self) -> str:
+        """Return the account of the next request, whoever has sent the previous one."""
+        tracker, token = self._dispatcher.connection_tracker, ""
+        if self._operator is not None or not tracker.is_enforced:
+            return ""
+        if self._requests:
+            token = sent_token(self._requests[0].headers)
+        elif self._unparsed:
+            token = unparsed_token(self._unparsed[0])
+        return tracker.account_of(token, self._client.address)
 
     def _priority(self) -> Priority:
         """Return the priority of the next request. Writes and probes must not wait for reads."""

@@ -13,8 +13,9 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
 from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, current_account
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.api.http")
@@ -109,6 +110,7 @@ class ApiDispatcher:
         )
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
+        ACCOUNT.set(current_account())
         try:
             response = await self._filtered_for(principal, api).respond(request)
             if response.status_code == 403 and principal is not None:
@@ -125,6 +127,7 @@ class ApiDispatcher:
     ) -> BufferedResponse:
         if self.mode != "open":
             request.client.info.forget()
+            ACCOUNT.set(request.client.info.account)
             if (public := await api.public_response(request, error)) is not None:
                 return public
             request.client.info.note_refusal(error)

@@ -15,6 +15,13 @@ _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
 The scheme is optional, because Prometheus 2.42 omits "Bearer" for ``http_sd_configs`` even though
 its documentation lists "Bearer" as the default.
 """
+_TOKEN_HEADER: Final = re.compile(rb"\n(authorization|x-consul-token): *([^\r]*)", re.IGNORECASE)
+
+
+def unparsed_token(data: bytes) -> str:
+    """Return the token in the start of a request, only to decide when to parse the request."""
+    found = _TOKEN_HEADER.search(data)
+    return sent_token({found[1].decode().lower(): found[2].decode("latin-1")}) if found else ""
 
 
 def query_token(query: bytes) -> str:

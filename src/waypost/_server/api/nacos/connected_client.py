@@ -42,6 +42,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import (
     CutOff,
     Denied,
@@ -62,6 +63,11 @@ UNREAD_BYTES_MAX: Final = 4 << 20
 """The maximum number of buffered request bytes per connection.
 
 The default message size limit in gRPC has the same value.
+"""
+TOKENS_MAX: Final = 8
+"""The number of access tokens that one connection may use. A client has one, until it is rotated.
+
+The connection retains a principal for each, and checks all of them after each change of access.
 """
 PYTHON_LEASE_MS: Final = 40_000
 """The lease duration for Python clients.
@@ -280,9 +286,11 @@ class ConnectedClient(GrpcConnection):
             return principal
         token_hash, ends_ms = token_hash_of(node, token)
         principal = self.client_info.identify("", [token_hash] if token else [])
-        principal = self._principals.setdefault(
-            None if principal is None else principal.sha256, principal
-        )
+        key = None if principal is None else principal.sha256
+        if key not in self._principals and len(self._principals) >= TOKENS_MAX:
+            self.send_away()
+            raise Overloaded("This connection has used too many tokens. Open a new connection.")
+        principal = self._principals.setdefault(key, principal)
         self._login = token, ends_ms, principal
         return principal
 
@@ -365,6 +373,7 @@ class ConnectedClient(GrpcConnection):
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
         PRINCIPAL.set(principal)
+        ACCOUNT.set(self.client_info.account)
         PROTOCOL.set(NACOS)
         try:
             if isinstance(request, _NAMING_READS):

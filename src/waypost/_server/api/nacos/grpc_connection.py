@@ -17,6 +17,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
 import ngh2
@@ -72,21 +73,26 @@ class Stages:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
-        self._received = deque[tuple[GrpcConnection, bytes]]()
+        self._received: dict[str, deque[tuple[GrpcConnection, bytes]]] = {}
+        """The chunks that wait for the turn of each account."""
         self._sending: dict[GrpcConnection, None] = {}
 
-    def receive(self, connection: "GrpcConnection", data: bytes) -> None:
-        if not self._received:
-            self._scheduler.defer(self._handle_some, Priority.URGENT)
-        self._received.append((connection, data))
+    def receive(self, connection: "GrpcConnection", account: str, data: bytes) -> None:
+        if account not in self._received:
+            self._received[account] = deque()
+            self._defer(account)
+        self._received[account].append((connection, data))
+
+    def _defer(self, account: str) -> None:
+        self._scheduler.defer(partial(self._handle_some, account), Priority.URGENT, account)
 
     def send(self, connection: "GrpcConnection") -> None:
         if not self._sending:
             self._loop.call_soon(self._send_all)
         self._sending[connection] = None
 
-    def _handle_some(self) -> None:
-        received = self._received
+    def _handle_some(self, account: str) -> None:
+        received = self._received[account]
         while received:
             group, size = list[tuple[GrpcConnection, bytes]](), 0
             while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
@@ -98,8 +104,9 @@ class Stages:
                 connection.take_events()
             self._send_all()
             if received and not self._scheduler.has_time():
-                self._scheduler.defer(self._handle_some, Priority.URGENT)
+                self._defer(account)
                 return
+        del self._received[account]
 
     def _send_all(self) -> None:
         sending, self._sending = self._sending, {}
@@ -124,6 +131,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._is_paused = False
         self._unparsed = 0
         """The number of chunks that are queued in ``Stages``."""
+        self._account = ""
+        """The account of those chunks. It changes only while none is queued, to keep the order."""
         self._is_throttled = False
         """True if reading is paused until the queued chunks have been parsed."""
         self._handling: dict[int, int] = {}
@@ -231,9 +240,11 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_ns = self._clock()
+        if not self._unparsed:
+            self._account = self.client_info.account
         for at in range(0, len(data) or 1, _PARSED_AT_ONCE):
             self._unparsed += 1
-            self._stages.receive(self, data[at : at + _PARSED_AT_ONCE])
+            self._stages.receive(self, self._account, data[at : at + _PARSED_AT_ONCE])
         if self._unparsed > 1 and not self.is_closed:
             self._is_throttled = True
             self._transport.pause_reading()

@@ -137,7 +137,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         if not self._is_resuming:
             self._is_resuming = True
             is_read = bool(self._held_back) and self._held_back[0][0] not in _URGENT_KINDS
-            self._scheduler.defer(self._resume, Priority.INPUT if is_read else Priority.URGENT)
+            priority = Priority.INPUT if is_read else Priority.URGENT
+            self._scheduler.defer(self._resume, priority, self.client_info.account)
 
     def _resume(self) -> None:
         self._is_resuming = False

@@ -51,7 +51,7 @@ from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import pause
-from waypost._server.runtime.scheduler import Priority
+from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import tenant_of
 from waypost._server.transport import peer_frames
 from waypost.errors import (
@@ -685,6 +685,7 @@ class RequestHandler:
         async def run() -> None:
             PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
+            ACCOUNT.set(client_info.account)
             try:
                 await pause(Priority.URGENT if is_urgent else Priority.INPUT)
                 self._connection.send(kind, frame_id, wire.encode(await work()))

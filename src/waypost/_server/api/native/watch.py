@@ -356,7 +356,7 @@ class NativeWatches:
         """Schedule ``catch_up`` for a later time slice."""
         if not self._is_catching_up:
             self._is_catching_up = True
-            scheduler().defer(self.catch_up)
+            scheduler().defer(self.catch_up, account=self._connection.client_info.account)
 
     def end_all(self) -> None:
         for watch_id in list(self._open):

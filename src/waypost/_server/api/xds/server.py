@@ -38,7 +38,7 @@ from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, joined, pause
-from waypost._server.runtime.scheduler import Priority
+from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import (
     Denied,
@@ -277,6 +277,7 @@ class _StreamHandler:
         try:
             with self._server.admitted(self._context, is_behind_front) as admitted:
                 self._principal, self._client_info = admitted
+                ACCOUNT.set(self._client_info.account)
                 self.stream = self._make(self._server.filtered_for(self._principal))
                 streams.begin(self)
                 # Otherwise the first write sends the headers. If that write is canceled, grpcio

@@ -22,7 +22,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Final, cast
 from weakref import WeakValueDictionary
 
-from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
+from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS, sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
@@ -285,6 +285,13 @@ class ClientInfo:
             return self.principal.usage
         return self._usage or self._all.usage_of(None, self.address)
 
+    @property
+    def account(self) -> str:
+        """The account in whose turns the scheduler runs this client's work."""
+        if self.principal is None:
+            return self._all.account_of("", self.address)
+        return "" if self.principal.usage is None else self.principal.usage.account
+
     def hold(self, what: str, size: int) -> None:
         """Set the number of bytes that this connection holds for ``UNFINISHED`` or ``WATCHED``.
 
@@ -494,6 +501,13 @@ class ConnectionTracker:
             self._forget_revoked()
             self._by_identity[who] = self._new(who)
         return self._by_identity[who]
+
+    def account_of(self, token: str, address: str) -> str:
+        """Return the scheduler's account for a request that is not yet authenticated."""
+        if not self.is_enforced:
+            return ""
+        name = token and self.node.catalog.identities.by_token_hash.get(sha256_of(token))
+        return name or account_at(network_of(address))
 
     def usage_of_account(self, account: str) -> Usage:
         """Return the counters of an account, which exist only while they are in use."""

@@ -50,6 +50,19 @@ async def test_client_is_limited_to_its_grants(nacos: NacosHarness):
 
 
 @pytest.mark.parametrize("is_secured", [True])
+async def test_connection_retains_few_tokens(nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("waypost._server.api.nacos.connected_client.TOKENS_MAX", 2)
+    peer, second, third = [await logged_in(nacos, name) for name in "abc"]
+    for token in peer.token, second.token, peer.token:
+        peer.token = token
+        await peer.find("shop")
+
+    peer.token = third.token
+    with pytest.raises(ConnectionResetError):
+        await peer.find("shop")
+
+
+@pytest.mark.parametrize("is_secured", [True])
 async def test_instance_outlives_an_expired_token(
     nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch
 ):

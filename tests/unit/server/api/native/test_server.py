@@ -297,11 +297,13 @@ async def test_idle_check_does_not_wait_behind_bulk_work(
     backlog = list[Callback]()
     defer = Scheduler.defer
 
-    def hold_bulk(self: Scheduler, callback: Callback, priority: Priority = Priority.BULK) -> None:
+    def hold_bulk(
+        self: Scheduler, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
+    ) -> None:
         if priority == Priority.BULK:
             backlog.append(callback)
         else:
-            defer(self, callback, priority)
+            defer(self, callback, priority, account)
 
     def check_idle(connection: NativeConnection) -> None:
         work(TIME_SLICE_S)

@@ -1,0 +1,77 @@
+"""Requests that wait for a time slice do so in the turns of their own tenant."""
+
+import httpx2
+import pytest
+
+from tests.support.nacos_peer import Peer
+from tests.support.nodes import LocalServer
+from tests.support.secured import allow, bearer, connected
+from waypost._protocol import wire
+from waypost._protocol.identities import sha256_of
+from waypost._server.api.nacos.logins import login_token
+from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
+
+
+@pytest.fixture
+def accounts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Leave time only for queued work, and return the accounts for which work is queued."""
+    queued, defer, iterate = list[str](), Scheduler.defer, Scheduler._iterate
+    is_iterating = [False]
+
+    def recording(
+        self: Scheduler, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
+    ) -> None:
+        queued.extend(filter(None, [account]))
+        defer(self, callback, priority, account)
+
+    def iterating(self: Scheduler) -> None:
+        is_iterating[0] = True
+        iterate(self)
+        is_iterating[0] = False
+
+    monkeypatch.setattr(Scheduler, "defer", recording)
+    monkeypatch.setattr(Scheduler, "_iterate", iterating)
+    monkeypatch.setattr(Scheduler, "has_time", lambda _: is_iterating[0])
+    return queued
+
+
+async def test_pooled_request_waits_in_the_turn_of_its_token(
+    server: LocalServer, accounts: list[str]
+) -> None:
+    web, pay = await allow(server, "web"), await allow(server, "pay")
+    async with httpx2.AsyncClient(timeout=30, verify=False) as http:
+        for headers, account in (
+            (bearer(web), "web"),
+            (bearer("invented"), "127.0.0.1@*"),
+            ({"X-Consul-Token": pay}, "pay"),
+            ({}, "127.0.0.1@*"),
+        ):
+            accounts.clear()
+            await http.get(
+                f"http://{server.addresses['http']}/v1/catalog/services", headers=headers
+            )
+            assert set(accounts) == {account}
+
+
+async def test_native_request_waits_in_the_turn_of_its_identity(
+    server: LocalServer, accounts: list[str]
+) -> None:
+    async with connected(server, await allow(server, "web")) as peer:
+        accounts.clear()
+        await peer.receive(wire.CHECKED, peer.request(wire.CHECKS, "web"))
+
+    assert accounts[:2] == ["web", "web"]  # The frame has waited, and so has its task.
+
+
+async def test_nacos_request_waits_in_the_turn_of_its_identity(
+    server: LocalServer, accounts: list[str]
+) -> None:
+    token = await allow(server, "web")
+    peer = await Peer.connect(server.addresses["nacos"])
+    peer.token = login_token(server.node, "web", sha256_of(token))
+    await peer.find("web")
+    accounts.clear()
+    await peer.find("web")
+    peer.transport.abort()
+
+    assert set(accounts) == {"web"}
