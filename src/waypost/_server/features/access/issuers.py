@@ -124,6 +124,12 @@ class Issuer:
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )
 
+    def accepts(self, text: str, rule: TrustRule) -> bool:
+        """Return True if a cached key has signed a JWT, and its audience and times are valid."""
+        with suppress(Unauthenticated):
+            return self.has_keys and self._is_signed(text, rule)
+        return False
+
     def knows(self, text: str, rule: TrustRule) -> bool:
         """Return True if a cached key has signed a JWT, even if its claims are invalid."""
         try:

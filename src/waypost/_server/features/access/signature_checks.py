@@ -3,6 +3,7 @@
 Only its signature tells a valid JWT from a forged one, and both may come from the same proxy or
 agent. Any limit on failures would therefore let a forger block the logins at its address. The
 checks wait for their turn instead, so a flood delays those logins, and hardly delays any others.
+A login that has no room to wait is checked at once (see ``trusted_issuers``).
 """
 
 import asyncio
@@ -46,6 +47,9 @@ class SignatureChecks:
         """The time from which the checks so far are within their share."""
         self._is_scheduled = False
 
+    def has_room(self, account: str) -> bool:
+        return self._logins.has_room(account)
+
     @contextmanager
     def login(self, account: str) -> Generator[InTurn]:
         """Count a login in progress, and yield the function that runs its checks.
@@ -53,7 +57,7 @@ class SignatureChecks:
         Raises:
             Overloaded: The account has too many logins in progress.
         """
-        if not self._logins.room(account):
+        if not self.has_room(account):
             raise Overloaded(
                 f"Too many logins of {describe(account)} are in progress. Fix or stop the clients "
                 "that send invalid JWTs, and try again.",

@@ -6,6 +6,7 @@ fails, and has recent keys when an outage of the issuer begins.
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -78,8 +79,11 @@ class TrustedIssuers:
         Raises:
             Unauthenticated: No rule accepts the JWT.
             Unavailable: The issuer's keys cannot be loaded.
-            Overloaded: The account ``sender`` has too many logins in progress.
+            Overloaded: The account ``sender`` has too many logins in progress, and no cached key
+                has signed the JWT.
         """
+        if not self._checks.has_room(sender) and (accepted := self._accepted_at_once(text)):
+            return accepted
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
             candidates, misses = dict[_Source, list[_Candidate]](), list[NearMiss]()
@@ -95,6 +99,29 @@ class TrustedIssuers:
             if not candidates:
                 raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
             return await self._first_accepting(login, list(candidates.values()))
+
+    def _accepted_at_once(self, text: str) -> _Candidate | None:
+        """Verify a JWT that has no room to wait, with at most one check for each source of keys.
+
+        A forger could otherwise block the logins at its address by keeping the queue full. The
+        time counts toward the sender's turn in the scheduler, like that of any other request.
+        """
+        if not self._issuers:  # The libraries may not be imported yet.
+            return None
+        from waypost._server.features.access.issuers import unverified_claims
+
+        with suppress(Unauthenticated):
+            validate_jwt_size(text)
+            payload, untried = unverified_claims(text), dict(self._issuers)
+            for _, rule in sorted(self._node.catalog.identities.rules.items()):
+                if payload.get("iss") != rule.issuer or not _has_audience(payload, rule.audience):
+                    continue
+                match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
+                if isinstance(match, Match):
+                    issuer = untried.pop(_source_of(rule), None)
+                    if issuer is not None and issuer.accepts(text, rule):
+                        return rule, match
+        return None
 
     async def _payload_of(self, text: str, sender: str) -> dict[str, Any]:
         """Return the unverified claims of a JWT, or raise ``Unauthenticated``."""

@@ -512,13 +512,30 @@ async def test_full_queue_of_an_address_does_not_block_renewals(
         async with httpx2.AsyncClient(timeout=30, verify=False) as http:
             url, body = f"http://{node.addresses['http']}/v1/acl/login", {"BearerToken": signed()}
             renewed = await http.post(url, json=body, headers=bearer(token))
-            refused = await http.post(url, json=body)  # It follows on the same connection.
+            forged = {"BearerToken": signed(OTHER_KEY)}
+            assert "not signed" in (await http.post(url, json=forged, headers=bearer(token))).text
+            refused = await http.post(url, json=forged)  # It follows on the same connection.
         async with connected(node, token) as peer:
             await peer.receive(wire.PIECE, peer.request(wire.LOGIN, signed()))
 
     assert (renewed.status_code, refused.status_code) == (200, 429)
     assert "the address 127.0.0.1" in refused.text
     await log_in(node, signed())
+
+
+async def test_full_queue_admits_only_valid_first_logins(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await administer(node, "trust", rule=replace(rule, name="other", audience="other"))
+    await administer(node, "trust", rule=rule)
+    monkeypatch.setattr(signature_checks, "LOGINS_MAX", 0)
+    node.features.workload_logins.issuers._checks = signature_checks.SignatureChecks()
+    verify = node.features.workload_logins.issuers.verify
+
+    assert (await log_in(node, signed())).identity == "orders@prod"
+    for text in "x", signed(OTHER_KEY), signed(exp=1), signed(aud="x"), signed(sub="x"):
+        with pytest.raises(Overloaded):
+            await verify(text, account_at("127.0.0.1"))
 
 
 @pytest.mark.parametrize("fault", ["stale", "missing", "binary", "no keys"])
