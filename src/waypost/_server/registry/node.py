@@ -32,7 +32,7 @@ from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
-from waypost._server.registry.writes.admission import Admission, Kind
+from waypost._server.registry.writes.admission import Admission, Kind, PendingResults
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
@@ -81,6 +81,7 @@ class Node:
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
         )
         self.offer = self.writes.offer
+        self.pending_results = PendingResults()
         """Queue a write (see ``WriteQueue.offer``)."""
         self.awaited = AwaitedWrites()
         self.restore = Restore(self.writes, clock)

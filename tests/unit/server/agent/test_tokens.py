@@ -1,7 +1,9 @@
 """Tests for the tokens of an agent and of its clients."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -16,7 +18,8 @@ from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import Grants
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
-from waypost.errors import Denied, Unauthenticated
+from waypost._server.registry.auth.principals import using_principal
+from waypost.errors import Denied, Overloaded, Unauthenticated
 
 
 @pytest.fixture
@@ -127,6 +130,25 @@ async def test_agent_cannot_report_the_checks_of_others(
     connection.abort("done")
 
     assert {each.status for each in node.node.catalog.checks.own(("web", "web@m1"))} == {"critical"}
+
+
+async def test_results_of_an_agent_count_until_their_commit(
+    server: LocalServer, agent: RunningAgent
+) -> None:
+    await agent.register("web", Check={"TCP": "localhost:1", "Interval": "1h"})
+    await agent.wait_for_sync()
+    results = [ReportCheck("web", "web@m1", "", "service:web", "passing")] * 256
+    token, agents = await allow(server, "evil", agent=("m1",)), server.features.agents
+    client = server.registry.connection_tracker.enter("native", "127.0.0.1")
+    principal = client.authenticate(token)
+    batch = wire.AgentResults(wire.AgentReport("m1", "127.0.0.1"), results)
+
+    with using_principal(principal), patch.object(agents.machines, "require_free_name"):
+        stores = (agents.store(batch) for _ in range(20))
+        errors = await asyncio.gather(*stores, return_exceptions=True)
+        await agents.store(batch)
+
+    assert {type(each) for each in errors} == {type(None), Overloaded}
 
 
 async def test_revoked_agent_stops_serving(server: LocalServer, agent: RunningAgent) -> None:

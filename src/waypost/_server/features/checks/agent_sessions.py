@@ -9,8 +9,10 @@ A report, which renews the session, costs the same whatever runs on the machine,
 the limits that results, listings and DNS queries count toward.
 """
 
+import asyncio
 import secrets
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -26,7 +28,9 @@ from waypost._protocol.commands import (
     ReportCheck,
     RevokeIdentity,
     SetAccess,
+    encode_part,
 )
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
     ALIVE,
     CheckState,
@@ -43,14 +47,16 @@ from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
+    PROTOCOL,
     Principal,
+    current_account,
     require_request,
     using_principal,
 )
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
-from waypost.errors import Unavailable
+from waypost.errors import Overloaded, Unavailable
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import ITEMS_MAX
 
@@ -135,7 +141,9 @@ class AgentOperations:
         if not await self.machines.join(report):
             await self._renew_session(report.name)
         if report.has_lost_checks:
-            await self._fail(_probed(report.name, await self._states(report.name)), _LOST_OUTPUT)
+            states = _probed(report.name, await self._states(report.name))
+            with suppress(Overloaded):  # The session is renewed, and the next report tries again.
+                await self._fail(states, _LOST_OUTPUT)
         entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
         checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
@@ -167,7 +175,19 @@ class AgentOperations:
             # Count the commands toward the identity's write rate.
             principal.usage.begin_write(len(commands), 0)
             principal.usage.end_write(len(commands), 0)
-        await self._registry.write_as_node(commands)
+        await self._write_results(commands)
+
+    async def _write_results(self, commands: list[Command]) -> None:
+        """Commit results, which count toward the agent until then even if it disconnects."""
+        node, part = self._node, encode_part(commands)
+        for command in commands:
+            validate_fields(command)
+        node.admit("register")
+        end = node.pending_results.begin(current_account(), len(commands), len(part))
+        request_id, done = node.awaited.expect()
+        done.add_done_callback(lambda _: end())
+        node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
+        await asyncio.shield(done)
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
         catalog, key = self._node.catalog, (result.service, result.id)
@@ -218,7 +238,7 @@ class AgentOperations:
             if each.status != "critical" or not each.output
         ]
         for start in range(0, len(commands), ITEMS_MAX):
-            await self._registry.write_as_node(commands[start : start + ITEMS_MAX])
+            await self._write_results(commands[start : start + ITEMS_MAX])
 
 
 def _probed(name: NodeName, states: list[CheckState]) -> list[CheckState]:

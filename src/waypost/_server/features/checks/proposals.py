@@ -58,13 +58,18 @@ class Proposals:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""
         if self._is_held() or self._node.is_cut_off:
             return
+        node, part = self._node, encode_part([*commands])
+        owner = node.catalog.owners.owner_of_check(entry.key)
         try:
-            self._node.admit("register")
+            node.admit("register")
+            end = node.pending_results.begin(owner, len(commands), len(part))
         except WaypostError as error:
             log.debug("%s: %s", entry.key, error)
+            if entry.state.check.kind != "ttl":  # An overdue TTL check has its own timer.
+                self._probe_in(entry, RETRY_S)
             return
         entry.is_proposing = True
-        self._node.offer(encode_part([*commands]), _ProposalListener(entry, self._probe_in), 0)
+        node.offer(part, _ProposalListener(entry, self._probe_in, end), 0)
 
     def state_of(self, entry: RosterEntry) -> CheckState | None:
         """Return the check's state in the catalog, which may be newer than ``entry.state``."""
@@ -75,18 +80,26 @@ class Proposals:
 class _ProposalListener:
     """Waits for a check's status update to finish, and then allows the check's next update."""
 
-    __slots__ = ("_entry", "_probe_in")
+    __slots__ = ("_end", "_entry", "_probe_in")
 
-    def __init__(self, entry: RosterEntry, probe_in: Callable[[RosterEntry, float], None]) -> None:
+    def __init__(
+        self,
+        entry: RosterEntry,
+        probe_in: Callable[[RosterEntry, float], None],
+        end: Callable[[], None],
+    ) -> None:
+        self._end = end
         self._entry = entry
         self._probe_in = probe_in
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._end()
         self._entry.is_proposing = False
         self._entry.streak = 0
         if self._entry.follows and self._entry.is_late:
             self._probe_in(self._entry, 0)
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._end()
         self._entry.is_proposing = False
         log.debug("The update for check %s was not committed: %s", self._entry.key, error)

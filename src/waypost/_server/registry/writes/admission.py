@@ -8,8 +8,11 @@ Concurrent backups are also limited. Each backup pins the state at its start, so
 during the backup is held in memory twice.
 """
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final, Literal
 
+from waypost._server.tenants import SharedLimit, describe
 from waypost.errors import Overloaded
 
 COMMANDS_WAITING_MAX: Final = 65_536
@@ -20,6 +23,13 @@ short.
 """
 BYTES_WAITING_MAX: Final = 64 << 20
 """The maximum total size of pending commands, which bounds the write queue's memory."""
+RESULT_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
+"""The total size of the pending results of health checks.
+
+Together with the tenants' own writes, it stays within the level at which requests are rejected.
+"""
+_RESULT_BYTES_MIN: Final = BYTES_WAITING_MAX // COMMANDS_WAITING_MAX
+"""The least size of a result, so that the results also take at most an eighth of the commands."""
 BACKUPS_MAX: Final = 2
 """The maximum number of concurrent backups.
 
@@ -67,6 +77,31 @@ class Admission:
             "delay in retry_after.",
             retry_after=0.1 if kind == "deregister" else 1.0,
         )
+
+
+class PendingResults:
+    """The results of health checks that the node is writing for its tenants.
+
+    They do not count toward a tenant's own writes, which could then keep a failed check passing.
+    """
+
+    def __init__(self) -> None:
+        self._bytes = SharedLimit(RESULT_BYTES_MAX)
+
+    def begin(self, account: str, commands: int, size: int) -> Callable[[], None]:
+        """Count a write, and return the function that ends it. The account "" has no limit.
+
+        Raises:
+            Overloaded: The account or its tenant has its share.
+        """
+        size = max(size, commands * _RESULT_BYTES_MIN) if account else 0
+        if size > self._bytes.room(account):
+            raise Overloaded(
+                f"Too many check results of {describe(account)} are pending. Try again.",
+                retry_after=0.1,
+            )
+        self._bytes.add(account, size)
+        return partial(self._bytes.add, account, -size)
 
 
 class Backups:

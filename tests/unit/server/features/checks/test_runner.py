@@ -31,6 +31,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime import scheduler
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
+from waypost.errors import Overloaded
 from waypost.model import Instance, Record
 
 pytestmark = on_virtual_time
@@ -160,6 +161,25 @@ async def test_first_probe_decides_and_later_changes_need_two(harness: RunnerHar
     target.status = "200 OK"
     await harness.wait_for_health("passing")
     assert len(target.requests_s) == 5
+
+
+async def test_pending_results_of_one_tenant_leave_room(harness: RunnerHarness) -> None:
+    node, ends = harness.node, []
+    with pytest.raises(Overloaded):
+        while True:
+            ends.append(node.pending_results.begin("evil", 1, 0))
+    for owner in "evil", "web":
+        await harness.register(owner)
+        node.catalog.owners.put(("orders", owner), Share(owner))
+        await harness.put(harness.target().check(interval_ms=3_600_000), owner)
+
+    await harness.wait_for_health("passing", "web")
+    await harness._targets[0].wait_for_requests(2)
+    assert harness.record("evil").health == "critical"
+    for end in ends:
+        end()
+    await harness.wait_for_health("passing", "evil")
+    assert node.pending_results._bytes.total == 0
 
 
 async def test_probes_that_confirm_the_status_write_nothing(harness: RunnerHarness) -> None:
