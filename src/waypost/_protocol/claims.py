@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Iterable
 from functools import lru_cache
+from operator import eq
 from typing import Any, Final, cast
 
 from waypost.errors import Invalid, shortened
@@ -72,6 +73,12 @@ def compile_glob(glob: str, name_pattern: str) -> re.Pattern[str]:
 def fixes_first_part(glob: str) -> bool:
     """Return True if a glob has no placeholder before its first '/'."""
     return not _PLACEHOLDERS.search(glob.partition("/")[0])
+
+
+def are_disjoint(glob: str, other: str) -> bool:
+    """Return True if the texts before their placeholders show that no value matches two globs."""
+    starts = (_PLACEHOLDERS.split(f"{each}\n")[0] for each in (glob, other))
+    return not all(map(eq, *starts))
 
 
 def validate_claim(name: str, glob: str) -> None:

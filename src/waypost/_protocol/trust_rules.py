@@ -11,7 +11,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from waypost._protocol.claims import NAME, Claims, compile_glob, fixes_first_part, validate_claim
+from waypost._protocol.claims import (
+    NAME,
+    Claims,
+    are_disjoint,
+    compile_glob,
+    fixes_first_part,
+    validate_claim,
+)
 from waypost._protocol.identities import Grants, validate_grants
 from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, Unauthenticated
@@ -136,6 +143,22 @@ def can_have_name(rule: TrustRule, name: str) -> bool:
     if any(NAME in glob for _, glob in rule.globs):
         return bool(re.fullmatch(_name_pattern(rule), name))
     return name == rule.name
+
+
+def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
+    """Return True if the owner of one rule's key URL could take the logins of the other rule.
+
+    The owner would only have to publish the public keys of the other rule.
+    """
+    return (
+        (rule.issuer, rule.audience) == (other.issuer, other.audience)
+        and rule.jwks_url != other.jwks_url
+        and not any(
+            claim == other_claim and are_disjoint(glob, other_glob)
+            for claim, glob in rule.globs
+            for other_claim, other_glob in other.globs
+        )
+    )
 
 
 def _name_pattern(rule: TrustRule) -> str:

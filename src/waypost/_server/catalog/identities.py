@@ -63,7 +63,15 @@ WORKLOAD_TOKENS_MAX: Final = 256
 Each Nomad task and service has its own token, so the limit covers a job with many allocations.
 """
 _TOKENS_MAX: Final = 50_000
-"""The number of tokens that the trust rules share. It is limited, because an expiry scans all."""
+"""The number of tokens that the trust rules share, for valid and for expired tokens each."""
+EXPIRY_TOKENS_MAX: Final = 15_000
+"""The number of workloads' tokens that one expiry reviews, in about 15 ms.
+
+The tokens of a rule expire together. The rest follow in the next seconds, and until then a node
+already refuses them on new connections.
+"""
+_IDENTITY_TOKENS: Final = 10
+"""The number of tokens that take as long to review as their identity itself."""
 EXPIRED_MAX: Final = 8
 """The number of expired tokens that an identity retains while it has a valid one.
 
@@ -200,20 +208,32 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
-    table, now_ms, count, is_changed = catalog.identities, catalog.now_ms, 0, False
-    is_crowded = len(table.by_expired_hash) > _TOKENS_MAX
-    for identity in list(table.by_name.values()):
-        left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
-        due = [p for p in identity.credentials if 0 < p.until_ms <= now_ms]
-        limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
-        expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
-        if due or len(expired) < len(identity.expired):
-            count, is_changed = count + len(due), True
-            generation = catalog.next_serial() if due else identity.generation
-            table.put(Identity(identity.name, identity.grants, generation, left, expired))
-    if _drop_idle_workloads(catalog) or is_changed:
-        access_changed(catalog)  # This scans all tokens, and those of a rule expire together.
+    table, count, room = catalog.identities, 0, EXPIRY_TOKENS_MAX
+    due = table.due(catalog.now_ms)
+    for name in due:
+        before = table.by_name[name]
+        if rule_name_of(name):
+            if room <= 0:
+                continue
+            room -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
+        table.put(after := with_expiry(catalog, before))
+        count += len(before.credentials) - len(after.credentials)
+    if _drop_idle_workloads(catalog) or due:
+        access_changed(catalog)
     return count
+
+
+def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
+    """Return an identity whose overdue tokens have expired, and whose old ones are forgotten."""
+    table, now_ms = catalog.identities, catalog.now_ms
+    of_rule = table.expired_by_rule[rule_name_of(identity.name)]
+    is_crowded = not fair_room(_TOKENS_MAX - len(table.by_expired_hash), of_rule)
+    left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= now_ms)
+    due = [p for p in identity.credentials if 0 < p.until_ms <= now_ms]
+    limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
+    expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
+    generation = catalog.next_serial() if due else identity.generation
+    return Identity(identity.name, identity.grants, generation, left, expired)
 
 
 def _retained(
@@ -306,7 +326,7 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
             for each in identity.credentials
         )
         table.put(replace(identity, credentials=credentials))
-        # Any tenant can log out at a high rate, so do not scan all tokens as ``recount`` does.
+        # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
         ends = (table.next_end_ms, *(each.until_ms for each in credentials))
         table.next_end_ms = min(filter(None, ends), default=0)
     return 0

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from waypost._protocol.claims import Claims
 from waypost._protocol.commands import (
     DropTrustRule,
-    ExpireCredentials,
     Outcome,
     PurgeRevoked,
     PutTrustRule,
@@ -28,6 +27,7 @@ from waypost._protocol.trust_rules import (
     Mismatch,
     TrustRule,
     can_have_name,
+    can_take_logins,
     grants_for,
     match_claims,
     rule_name_of,
@@ -36,7 +36,7 @@ from waypost._server.catalog.identities import (
     access_changed,
     end_resources,
     ending_by,
-    expire_credentials,
+    with_expiry,
 )
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
@@ -61,12 +61,18 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
         return Refused(
             Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
         )
+    for name, other in sorted(rules.items()):
+        if name != rule.name and can_take_logins(rule, other):
+            return Refused(
+                Rejected.code,
+                f"The trust rule {name!r} accepts the same JWTs with another --jwks-url, so the "
+                "owner of one URL could take over the other's logins. Give each rule its own "
+                "--audience, or require claims that tell them apart.",
+            )
     rules[rule.name] = replace(rule, serial=catalog.next_serial())
     if before is not None:
         for identity in _identities_of(catalog, rule.name):
             catalog.identities.put(_under_new_rule(catalog, identity, before, rule))
-        if _conditions(before) != _conditions(rule):
-            expire_credentials(catalog, ExpireCredentials())
         purge_revoked(catalog, PurgeRevoked())
     access_changed(catalog)
     return 1
@@ -104,7 +110,7 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
         if (room := room - len(resources) - 1) <= 0:
             break
     catalog.origins.drop_outcomes(purged)
-    if purged and not table.revoked:  # This scans all tokens and connections, so do it only once.
+    if purged and not table.revoked:  # This scans all connections, so do it only once.
         access_changed(catalog)
     return 0
 
@@ -139,8 +145,14 @@ def _under_new_rule(
     except Invalid:  # The name makes a grant too long.
         return _revoked(catalog, identity)
 
+    known: dict[object, str] = {}  # The tokens of one subject have equal claims.
+
+    def verdict_for(claims: Claims) -> str:
+        key = tuple(claims.items())
+        return known.get(key) or known.setdefault(key, _verdict(rule, name, claims))
+
     def reviewed(tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
-        verdicts = ((each, _verdict(rule, name, each.claims)) for each in tokens)
+        verdicts = ((each, verdict_for(each.claims)) for each in tokens)
         return tuple(
             each
             if verdict == "accepted" and rule.audience == before.audience
@@ -154,7 +166,9 @@ def _under_new_rule(
         valid, expired = reviewed(valid), reviewed(expired)
         if not (valid or expired):
             return _revoked(catalog, identity)
-    return Identity(identity.name, grants, catalog.next_serial(), valid, expired)
+    changed = Identity(identity.name, grants, catalog.next_serial(), valid, expired)
+    has_ended = any(each.until_ms <= catalog.now_ms for each in valid)
+    return with_expiry(catalog, changed) if has_ended else changed
 
 
 def _verdict(

@@ -1,6 +1,7 @@
 """The table of identities and their credentials."""
 
 from collections import Counter
+from itertools import chain
 from operator import attrgetter
 from typing import Final
 
@@ -73,6 +74,7 @@ The token also keeps its identity, which must outlast the eviction pause and the
 """
 
 _latest_ms: Final = attrgetter("latest_ms")
+_until_ms: Final = attrgetter("until_ms")
 
 ConsoleSession = tuple[int, int]
 """The Unix time in milliseconds at which a console session expires, and its random nonce."""
@@ -82,9 +84,12 @@ class IdentityTable:
     """All identities, indexed by name and by token hash."""
 
     __slots__ = (
+        "_ends_ms",
+        "_forgets_ms",
         "by_expired_hash",
         "by_name",
         "by_token_hash",
+        "expired_by_rule",
         "has_admin",
         "identities_by_rule",
         "is_enforced",
@@ -101,11 +106,16 @@ class IdentityTable:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}
         self.by_expired_hash: dict[bytes, str] = {}
+        self._ends_ms: dict[str, int] = {}
+        """The time at which the first token of each identity expires, if one does."""
+        self._forgets_ms: dict[str, int] = {}
+        """The time at which the first expired token of each identity is forgotten."""
         self.rules: dict[str, TrustRule] = {}
         self.revoked: set[str] = set()
         """The names of the identities with ``is_revoked``."""
         self.identities_by_rule: Counter[str] = Counter()
         self.tokens_by_rule: Counter[str] = Counter()
+        self.expired_by_rule: Counter[str] = Counter()
         self.is_enforced = False
         self.revision: Revision = 0
         """The revision of the latest change, or 0 if no identity has ever existed."""
@@ -128,11 +138,18 @@ class IdentityTable:
             self.by_token_hash[credential.sha256] = identity.name
         for credential in identity.expired:
             self.by_expired_hash[credential.sha256] = identity.name
+        if end_ms := min(filter(None, map(_until_ms, identity.credentials)), default=0):
+            self._ends_ms[identity.name] = end_ms
+        if identity.expired:
+            oldest_ms = min(map(_latest_ms, identity.expired))
+            self._forgets_ms[identity.name] = oldest_ms + retained_ms(identity.name)
         self._count(identity, 1)
 
     def drop(self, name: str) -> None:
         if (before := self.by_name.pop(name, None)) is not None:
             self.revoked.discard(name)
+            self._ends_ms.pop(name, None)
+            self._forgets_ms.pop(name, None)
             for credential in before.credentials:
                 del self.by_token_hash[credential.sha256]
             for credential in before.expired:
@@ -147,24 +164,22 @@ class IdentityTable:
         if rule := rule_name_of(identity.name):
             self.identities_by_rule[rule] += sign
             self.tokens_by_rule[rule] += sign * len(identity.credentials)
+            self.expired_by_rule[rule] += sign * len(identity.expired)
             if not self.identities_by_rule[rule]:
                 del self.identities_by_rule[rule], self.tokens_by_rule[rule]
+                del self.expired_by_rule[rule]
 
     def recount(self) -> None:
         """Recompute ``has_admin``, ``next_end_ms`` and ``next_forget_ms``."""
         self.has_admin = any(map(is_lasting_admin, self.by_name.values()))
-        ends = (
-            credential.until_ms for each in self.by_name.values() for credential in each.credentials
-        )
-        self.next_end_ms = min(filter(None, ends), default=0)
-        self.next_forget_ms = min(
-            (
-                min(map(_latest_ms, each.expired)) + retained_ms(each.name)
-                for each in self.by_name.values()
-                if each.expired
-            ),
-            default=0,
-        )
+        self.next_end_ms = min(self._ends_ms.values(), default=0)
+        self.next_forget_ms = min(self._forgets_ms.values(), default=0)
+
+    def due(self, now_ms: int) -> list[str]:
+        """Return the identities that have a token to expire or to forget, most overdue first."""
+        deadlines = chain(self._ends_ms.items(), self._forgets_ms.items())
+        overdue = sorted((at_ms, name) for name, at_ms in deadlines if at_ms <= now_ms)
+        return list(dict.fromkeys(name for _, name in overdue))
 
     def log_out(self, name: str, session: ConsoleSession, wall_ms: int) -> None:
         """Record a logout, and forget the identities whose ended sessions have all expired."""

@@ -28,6 +28,7 @@ from waypost._protocol.commands import (
     ActFor,
     Attach,
     DropTrustRule,
+    ExpireCredentials,
     LogIn,
     Outcome,
     PurgeRevoked,
@@ -35,10 +36,10 @@ from waypost._protocol.commands import (
     Refused,
     Register,
 )
-from waypost._protocol.identities import Grants
+from waypost._protocol.identities import Credential, Grants, Identity
 from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.wire import Ended
-from waypost._server.catalog import trust_rules
+from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.access import workload_logins
@@ -229,6 +230,56 @@ def test_large_removal_takes_several_entries(monkeypatch: pytest.MonkeyPatch) ->
     catalog = feed.catalog
     assert (catalog.identities.by_name, catalog.owners.owned, len(catalog.sessions)) == ({}, {}, 0)
     assert store_login(feed, "b@prod", {}) == 0
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_refused"),
+    [
+        ({}, True),
+        ({"claims": (("sub", "*"),), "grants": Grants()}, True),
+        ({"claims": (("sub", "shop:a"), ("team", "{name}"))}, True),
+        ({"claims": (("sub", "shop"), ("team", "{name}"))}, False),
+        ({"claims": (("sub", "shop2:{name}"),)}, False),
+        ({"audience": "other"}, False),
+        ({"jwks_url": ""}, False),
+        ({"name": RULE.name}, False),
+    ],
+)
+def test_key_url_cannot_take_the_logins_of_another_rule(
+    changes: dict[str, Any], is_refused: bool
+) -> None:
+    feed, other = Feed(), replace(RULE, name="other", jwks_url="https://other.invalid")
+    feed.one(PutTrustRule(RULE))
+
+    (outcome,) = feed.apply(PutTrustRule(replace(other, **changes), replaces=True))
+
+    assert isinstance(outcome, Refused) == is_refused
+
+
+def test_large_expiry_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identities, "EXPIRY_TOKENS_MAX", 1)
+    feed = Feed()
+    table = feed.catalog.identities
+    for until_ms, name in enumerate(("b@prod", "a@prod", "static"), 1):
+        table.put(Identity(name, Grants(), 1, (Credential(name.encode(), until_ms),)))
+
+    assert feed.one(ExpireCredentials()) == 2
+    assert (list(table.by_token_hash), table.next_end_ms) == ([b"a@prod"], 2)
+    assert feed.one(ExpireCredentials()) == 1
+
+
+def test_expired_tokens_of_one_rule_displace_none_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(identities, "_TOKENS_MAX", 40)
+    feed = Feed()
+    for name in *(f"{number}@evil" for number in range(12)), "web@prod":
+        tokens = tuple(Credential(f"{name}{number}".encode(), 1) for number in range(5))
+        feed.catalog.identities.put(Identity(name, Grants(), 1, tokens))
+        feed.one(ExpireCredentials())
+    feed.one(ExpireCredentials())
+
+    assert len(feed.catalog.identities.by_name["web@prod"].expired) == 5
 
 
 async def test_leader_finishes_a_removal_whose_request_has_failed(
