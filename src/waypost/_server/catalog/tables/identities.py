@@ -74,7 +74,6 @@ The token also keeps its identity, which must outlast the eviction pause and the
 """
 
 _latest_ms: Final = attrgetter("latest_ms")
-_until_ms: Final = attrgetter("until_ms")
 
 ConsoleSession = tuple[int, int]
 """The Unix time in milliseconds at which a console session expires, and its random nonce."""
@@ -138,8 +137,8 @@ class IdentityTable:
             self.by_token_hash[credential.sha256] = identity.name
         for credential in identity.expired:
             self.by_expired_hash[credential.sha256] = identity.name
-        if end_ms := min(filter(None, map(_until_ms, identity.credentials)), default=0):
-            self._ends_ms[identity.name] = end_ms
+        if ends_ms := [each.until_ms for each in identity.credentials if each.until_ms]:
+            self._ends_ms[identity.name] = min(ends_ms)
         if identity.expired:
             oldest_ms = min(map(_latest_ms, identity.expired))
             self._forgets_ms[identity.name] = oldest_ms + retained_ms(identity.name)

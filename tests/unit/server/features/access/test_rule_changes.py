@@ -276,8 +276,9 @@ def test_expired_tokens_of_one_rule_displace_none_of_another(
     for name in *(f"{number}@evil" for number in range(12)), "web@prod":
         tokens = tuple(Credential(f"{name}{number}".encode(), 1) for number in range(5))
         feed.catalog.identities.put(Identity(name, Grants(), 1, tokens))
+
+    for _ in range(2):
         feed.one(ExpireCredentials())
-    feed.one(ExpireCredentials())
 
     assert len(feed.catalog.identities.by_name["web@prod"].expired) == 5
 
