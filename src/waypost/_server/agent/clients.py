@@ -44,8 +44,8 @@ class ClientPolicy:
         self._default_token_from = default_token_from
         self._tokens_from = (*tokens_from, *default_token_from)
 
-    def token_of(self, http: Request) -> str:
-        """Return the client's token, "" for the default token, or ``NO_TOKEN``.
+    def token_of(self, http: Request, path: str) -> str:
+        """Return the token for a canonical path: the client's, "" (the default) or ``NO_TOKEN``.
 
         Raises:
             Denied: The token is malformed, or it may have crossed a network in plaintext.
@@ -56,7 +56,6 @@ class ClientPolicy:
             raise Denied("The token contains spaces or special characters. Copy it again.")
         # A web page can invent a token, and an open registry would accept it.
         self._hosts.check(http.headers)
-        path = "/" + "/".join(filter(None, http.path.split("/")))
         # A login has its credentials in the bodies of the request and the response.
         if token not in ("", NO_TOKEN) or path == "/v1/acl/login":
             self._require_private_network(http)

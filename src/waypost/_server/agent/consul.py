@@ -20,7 +20,7 @@ import time
 from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
@@ -36,6 +36,7 @@ from waypost._server.agent.tunnels import NotSent, Request, has_expired_token, i
 from waypost._server.api.consul.blocking_queries import JITTER
 from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
+from waypost._server.api.consul.routes import canonical_path
 from waypost._server.api.http_server.request import ClientGone
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.requests import check_head, check_origin, read_body
@@ -130,14 +131,16 @@ class ConsulProxy:
         request.respond(response)
 
     async def _respond(self, http: HttpRequest) -> BufferedResponse:
-        path, headers = http.path, http.headers
         check_head(http.head)
+        # The node removes segments such as "..", so all rules must apply to the resulting path.
+        raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
+        path, headers = _path_of(raw_path), http.headers
         if path in ("/healthz", "/readyz"):
             problem = self._session.problem if path == "/readyz" else ""
             return BufferedResponse.of(
                 f"{problem or 'ok'}\n".encode(), 503 if problem else 200, PLAIN
             )
-        if not path.lstrip("/").startswith("v1/"):
+        if not path.startswith("/v1/"):
             raise ConsulError(
                 404, "An agent serves only the Consul API, under /v1/. Send the request to a node."
             )
@@ -149,8 +152,8 @@ class ConsulProxy:
             forwarded[ORIGIN_HEADER] = check_origin_of(http)
         request = Request(
             method,
-            _without(http.head.raw_path + b"?" + http.query_string, (b"token",)),
-            self._clients.token_of(http),
+            _without(raw_path + b"?" + http.query_string, (b"token",)),
+            self._clients.token_of(http, path),
             b"",
             encode_headers(forwarded),
             account_at(network_of(http.client.address)),
@@ -184,7 +187,7 @@ class ConsulProxy:
     async def _handle(
         self, http: HttpRequest, request: Request, query: ConsulQuery
     ) -> BufferedResponse:
-        path = http.path
+        path = _path_of(request.target)
         if request.method != "GET":
             response = await self._write(path, request)
             if path == "/v1/acl/logout" and response.body.strip() == b"true":
@@ -263,7 +266,7 @@ class ConsulProxy:
             return
         request = Request("GET", entry.request, token, sender=entry.account)
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
-        response, is_usable = await self._fetch(_path_of(entry), request, is_stale=True)
+        response, is_usable = await self._fetch(_path_of(entry.subject), request, is_stale=True)
         if response.status_code == 403:
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
@@ -452,13 +455,13 @@ def _allows_stale(query: ConsulQuery) -> bool:
     return "stale" in query or "max_stale" in query or query.is_cached
 
 
-def _path_of(entry: cache.Entry) -> str:
-    return unquote(entry.subject.partition(b"?")[0].decode(errors="replace"))
+def _path_of(target: bytes) -> str:
+    return unquote_to_bytes(target.partition(b"?")[0]).decode(errors="replace")
 
 
 def _has_no_instance(entry: cache.Entry) -> bool:
     """Return True if an entry is the lookup of a service, and all its instances are critical."""
-    if entry.status != 200 or not _path_of(entry).startswith(_SERVICE_LOOKUPS):
+    if entry.status != 200 or not _path_of(entry.subject).startswith(_SERVICE_LOOKUPS):
         return False
     instances = msgspec.json.decode(entry.body, type=list[_Instance])
     return all(any(check.status == "critical" for check in each.checks) for each in instances)

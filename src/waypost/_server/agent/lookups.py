@@ -8,7 +8,7 @@
 """
 
 import asyncio
-import contextlib
+import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
@@ -18,6 +18,8 @@ from waypost._server.agent.cache import Cache, Entry, Key
 from waypost._server.agent.session import AgentSession
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
+
+log = logging.getLogger("waypost.agent")
 
 _T = TypeVar("_T")
 
@@ -150,9 +152,7 @@ class Lookups:
             due = [each for each in outdated if not each.attempted_s > retry_s]
             for entry in due[:REFRESHES_PER_TICK]:
                 if self.cache.get(entry.key) is entry:
-                    with contextlib.suppress(TimeoutError, WaypostError):
-                        async with asyncio.timeout(LATE_S):
-                            await refresh(entry)
+                    await _try_refresh(refresh, entry)
                     entry.attempted_s = time.monotonic()
                     await asyncio.sleep(len(entry.body) / REFRESH_BYTES_PER_S)
 
@@ -181,6 +181,16 @@ class Lookups:
             elif now_s - entry.checked_s > AGE_S_MAX:
                 old.append(entry)
         return [*in_turns(changed, _turn_of, lambda each: each.size), *old[:1]]
+
+
+async def _try_refresh(refresh: Refresh, entry: Entry) -> None:
+    try:
+        async with asyncio.timeout(LATE_S):
+            await refresh(entry)
+    except (TimeoutError, WaypostError):
+        pass
+    except Exception:  # A client chose the request, so it must not be able to stop the agent.
+        log.exception("The refresh of a cached response failed unexpectedly.")
 
 
 def _turn_of(entry: Entry) -> str:

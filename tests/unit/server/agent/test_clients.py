@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import http.client
 import socket
 from collections.abc import AsyncIterator
 from ipaddress import ip_network
@@ -109,6 +110,26 @@ async def test_default_token_needs_a_trusted_sender(
         await from_remote(agent, "PUT", "kv/key")
 
     assert tokens == [token]
+
+
+@pytest.mark.parametrize("path", ["/v1/./acl/logout", "/v1/x/../agent/leave", "//v1/acl/logout"])
+async def test_rules_apply_to_the_path_that_the_node_serves(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    def status(method: str, target: str) -> int:
+        # httpx would remove the dots.
+        with contextlib.closing(http.client.HTTPConnection(agent.agent.addresses["http"])) as raw:
+            raw.request(method, target)
+            return raw.getresponse().status
+
+    async with running(server.native_address) as agent:
+        tokens = sent_tokens(agent, monkeypatch)
+        await asyncio.to_thread(status, "GET", path)
+        assert tokens == ["anonymous"]
+
+        assert await asyncio.to_thread(status, "GET", "/v1/../api/v1/services") == 404
+        assert await asyncio.to_thread(status, "GET", "/v1/health/service/../../agent/self") == 200
+        assert [each.subject for each in agent.agent._lookups.cache] == [b"/v1/agent/self"]
 
 
 @pytest.mark.parametrize("option", ["check_allow", "tokens_from", "default_token_from"])

@@ -307,6 +307,21 @@ async def test_oversized_query_is_not_forwarded(
 # Requests and the journal
 
 
+async def test_failed_refresh_does_not_stop_the_agent(
+    start: Start, web: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(*_: object) -> None:
+        raise ValueError
+
+    monkeypatch.setattr(consul.ConsulProxy, "refresh", fail)
+    async with start() as agent:
+        await agent.get("health/service/web", token=web)
+        await agent.register("web", token=web)
+
+        await wait_until(lambda: "failed unexpectedly" in caplog.text, "the refresh fails")
+        assert not any(task.done() for task in agent.agent._tasks)
+
+
 async def test_upload_counts_toward_its_tenant_and_not_its_address(start: Start, web: str) -> None:
     async with start() as agent:
         await agent.get("health/service/web", token=web)
