@@ -338,6 +338,12 @@ def abbreviated(text: str) -> str:
     return text if len(text) < 64 else sha256(text.encode(errors="replace")).hexdigest()
 
 
+def check_hash(state: CheckState) -> bytes:
+    """Return 16 bytes that identify a check, however long its names are."""
+    names = state.service, state.id, state.node, state.check.id
+    return sha256("\0".join(names).encode()).digest()[:16]
+
+
 def cut_output(output: str) -> str:
     """Truncate the output of a check to 4 KiB of UTF-8."""
     if len(output) * 4 <= OUTPUT_BYTES_MAX:

@@ -283,7 +283,7 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request that opens or renews the session of an agent. No client can affect its size."""
+    """A request that opens or renews the session of an agent. No client can make it large."""
 
     name: NodeName
     address: str
@@ -302,6 +302,8 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The id of the latest registry that has accepted a report from this process."""
     is_leaving: bool = False
     """True to remove the machine instead, which is forced if there is no ``run``."""
+    failed_checks: list[bytes] | None = None
+    """With ``has_lost_checks``, the ``check_hash`` of some failed checks, or None for all."""
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -20,6 +20,7 @@ thus take half of a resource, the next a quarter, and so on, and no number of te
 configured. The same rule divides the part of a tenant among its subjects.
 """
 
+import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
@@ -157,6 +158,22 @@ class SharedLimit:
             tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
         accounts = self._accounts[tenant]
         return max(accounts, key=accounts.__getitem__)
+
+    def draining(self) -> Iterator[str]:
+        """Yield the result of ``largest`` repeatedly, while the caller only releases units.
+
+        A large entry can evict those of thousands of accounts, which are compared only once here.
+        """
+        heaps: dict[str, list[tuple[int, str]]] = {}
+        while self._by_tenant:
+            tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
+            accounts = self._accounts[tenant]
+            if (heap := heaps.get(tenant)) is None:
+                heap = heaps[tenant] = [(-held, account) for account, held in accounts.items()]
+                heapq.heapify(heap)
+            while (held := accounts.get(heap[0][1], 0)) != -heap[0][0]:
+                heapq.heapreplace(heap, (-held, heap[0][1]))
+            yield heap[0][1]
 
 
 class CacheShares(Generic[_T]):

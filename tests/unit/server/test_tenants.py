@@ -59,6 +59,17 @@ def test_cache_evicts_the_oldest_entry_of_the_largest_tenant() -> None:
     assert shares.next_to_evict() == "large"
 
 
+def test_draining_follows_the_largest_account() -> None:
+    limit, order = SharedLimit(100), list[str]()
+    for account, count in (("web", 5), ("a@guest", 3), ("b@guest", 4)):
+        limit.add(account, count)
+    for account in limit.draining():
+        order.append(account)
+        limit.add(account, -min(3, limit.held(account)))
+
+    assert order == ["b@guest", "web", "a@guest", "web", "b@guest"]
+
+
 def test_tenants_take_turns_in_a_queue_and_so_do_their_subjects() -> None:
     queue = FairQueue[str]()
     for item in ("a@guest 1", "a@guest 2", "a@guest 1", "b@guest 1", "web 1", "web 2"):

@@ -10,7 +10,7 @@ import logging
 import time
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -37,6 +37,8 @@ A client that logs in regularly leaves such entries behind with each of its toke
 """
 _ENTRY_BYTES: Final = 1_024
 """The approximate memory that an entry uses in addition to its subject and body."""
+_FREED_SHARE: Final = 64
+"""The divisor of the space that an eviction frees, so that few insertions scan all entries."""
 _CHECKSUM_BYTES: Final = 4
 _RANKS: Final = range(4)
 """The values of ``Entry.rank``, in the order of eviction."""
@@ -172,19 +174,21 @@ class Cache:
             # Replies from upstream DNS servers differ every time, so they alone cause no write.
             is_different = before is not None and entry.request and before.body != entry.body
             self._has_changed |= bool(is_new or is_different)
-        while self._sizes.total > BYTES_MAX:
-            self.drop(self._least_valuable().key)
+        if self._sizes.total > BYTES_MAX:
+            keys = self._least_valuable()
+            while self._sizes.total > BYTES_MAX - BYTES_MAX // _FREED_SHARE:
+                self.drop(next(keys))
 
-    def _least_valuable(self) -> Entry:
+    def _least_valuable(self) -> Iterator[Key]:
+        """Yield the keys in the order of their eviction. The caller must drop each of them."""
         entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
-        for entry in takewhile(lambda each: each.used_s < abandoned_s, entries):
-            if not self.can_refresh(entry):
-                return entry
-        account = self._sizes.largest()
-        if is_address(account):
-            account = next(each for each in self._anonymous_sizes if each.total).largest()
-        keys = next(filter(None, (self._groups.get((account, rank)) for rank in _RANKS)))
-        return self._entries[next(iter(keys))]
+        unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
+        yield from [each.key for each in unused if not self.can_refresh(each)]
+        anonymous = chain.from_iterable(each.draining() for each in self._anonymous_sizes)
+        for largest in self._sizes.draining():
+            account = next(anonymous) if is_address(largest) else largest
+            keys = next(filter(None, (self._groups.get((account, rank)) for rank in _RANKS)))
+            yield next(iter(keys))
 
     def drop(self, key: Key) -> None:
         if (entry := self._entries.pop(key, None)) is not None:

@@ -24,6 +24,7 @@ from waypost._protocol.health_checks import (
     CheckStatus,
     abbreviated,
     agent_of,
+    check_hash,
     cut_output,
 )
 from waypost._server.features.checks.probe import Probes
@@ -42,6 +43,8 @@ SKIPPED_S: Final = 30.0
 """How long a check keeps its status without a probe. It is three times the default timeout."""
 BATCH_BYTES: Final = 64 << 10
 """The size of a batch of results, which takes a node a few milliseconds to store."""
+FAILED_MAX: Final = 16
+"""The number of failed checks that a heartbeat can name, which keeps it within one packet."""
 _RESULT_BYTES: Final = 1_024
 """The size that a result counts in addition to its text, so that a batch has at most 64."""
 _NO_SLOT: Final = ProbeResult(
@@ -86,6 +89,21 @@ class LocalChecks:
             for each in self._running.values()
             if each.result is not None
         )
+
+    def unsent_failures(self) -> list[bytes]:
+        """Return the hashes of some checks that have failed, and may be passing in the catalog.
+
+        The choice is random, so that repeated calls name all of them.
+        """
+        failed = [
+            each
+            for each in self._running.values()
+            if each.result is not None
+            and each.result[0] == "critical"
+            and (each.is_unsure or each.stored.status != "critical")
+        ]
+        failed = in_turns(sorted(failed, key=lambda _: random()), lambda each: each.account)
+        return [check_hash(each.stored) for each in failed[:FAILED_MAX]]
 
     def results(self) -> list[ReportCheck]:
         """Return one batch of the results that the catalog may lack, for the caller to send."""

@@ -32,7 +32,7 @@ from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
 from waypost._server.agent.session import AgentSession
-from waypost._server.agent.tunnels import NotSent, Request, has_expired_token, is_outage
+from waypost._server.agent.tunnels import BACKGROUND, NotSent, Request, has_expired_token, is_outage
 from waypost._server.api.consul.blocking_queries import JITTER
 from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
@@ -266,7 +266,8 @@ class ConsulProxy:
             return
         request = Request("GET", entry.request, token, sender=entry.account)
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
-        response, is_usable = await self._fetch(_path_of(entry.subject), request, is_stale=True)
+        path = _path_of(entry.subject)
+        response, is_usable = await self._fetch(path, request, BACKGROUND, is_stale=True)
         if response.status_code == 403:
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
@@ -279,13 +280,13 @@ class ConsulProxy:
         return sha256_of(token), path + b"?" + query if query else path
 
     async def _fetch(
-        self, path: str, request: Request, *, is_stale: bool
+        self, path: str, request: Request, account: str | None = None, *, is_stale: bool
     ) -> tuple[BufferedResponse, bool]:
         """Send a read, and cache the response. Return it, with False if the cache is preferable."""
         session, lookups = self._session, self._lookups
         key, changes, cluster = self._key_of(request), session.changes, session.cluster
         is_current = session.has_current_node
-        response = await self._forward(path, request)
+        response = await self._forward(path, request, account)
         status = response.status_code
         if status == 403:
             if has_expired_token(response):
@@ -335,14 +336,14 @@ class ConsulProxy:
             entries = [each for each in entries if each.is_minor]
         stored.revoke(entries)
 
-    async def _forward(self, path: str, request: Request) -> BufferedResponse:
+    async def _forward(self, path: str, request: Request, account: str | None) -> BufferedResponse:
         """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
         session = self._session
         # A node lists this machine's services completely only after it has received the journal.
         needs_journal = path.startswith("/v1/agent/") and not self._is_ready_for(request)
         if needs_journal and (session.refusal or session.outage_s < HOLD_S):
             raise NotSent(session.problem)
-        return await session.send(request)
+        return await session.send(request, account)
 
     def _find(self, path: str, key: cache.Key, query: ConsulQuery) -> BufferedResponse | None:
         """Return the cached response with the headers of a stale read, if the query allows it."""

@@ -64,6 +64,11 @@ SENT_MAX: Final = 240
 """The number of those that are in flight. A node allows 256 slow requests per connection."""
 QUERY_BYTES_MAX: Final = 1_232
 """The size of a forwarded query, which the cache stores too. It is the usual limit of EDNS."""
+READING_S: Final = 0.02
+"""The CPU time for reading queries in one iteration of the event loop, which suffices for hundreds.
+
+The socket's queue is shared by all clients, so the queries must leave it for their own queues.
+"""
 _DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
 _DIGEST: Final = b"digest"
 """The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
@@ -72,9 +77,10 @@ _DIGEST: Final = b"digest"
 class _Queue:
     """The queries that share one connection to the node."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, priority: Priority) -> None:
         self.waiting = SharedLimit(per_tenant=AT_ONCE_MAX)
         self._slots = Slots(SharedLimit(per_tenant=SENT_MAX))
+        self.priority = priority
         self._link = link
 
     async def send(self, account: str, request: bytes) -> bytes:
@@ -89,6 +95,7 @@ class _Queue:
         task = asyncio.create_task(self._link.request(wire.AGENT_DNS, request))
         task.add_done_callback(end)
         await asyncio.wait([task])
+        await pause(self.priority)  # Many responses arrive together, and each may have a copy.
         return task.result()
 
 
@@ -99,7 +106,8 @@ class DnsProxy:
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
         self._session = session
-        self._internal, self._external = _Queue(session.new_link()), _Queue(session.new_link())
+        self._internal = _Queue(session.new_link(), Priority.INPUT)
+        self._external = _Queue(session.new_link(), Priority.BULK)
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
         self._lookups = lookups
@@ -119,7 +127,7 @@ class DnsProxy:
                 each.family, each.getsockname(), _parse, self._forward, self._counts, rate
             )
             self._datagrams.append(udp)
-            loop.add_reader(udp, udp.on_readable)
+            loop.add_reader(udp, _read_all, udp)
         return address
 
     def stop(self) -> None:
@@ -166,7 +174,7 @@ class DnsProxy:
             return
 
         async def answer() -> None:
-            await pause(Priority.INPUT if queue is self._internal else Priority.BULK)
+            await pause(queue.priority)
             send(await self._reply(data, question, account, over_tcp))
 
         waiting.add(account)
@@ -196,7 +204,10 @@ class DnsProxy:
                         reply = await fetch()
                     if reply is None and self._session.connection is not first:
                         reply = await fetch()  # A failover has closed the query's connection.
-        return reply or self._cached_reply(data, question, over_tcp)
+        if reply:
+            return reply
+        await pause(self._queue_of(question).priority)  # Many queries time out together.
+        return self._cached_reply(data, question, over_tcp)
 
     async def refresh(self, entry: Entry) -> None:
         """Replace a cached answer with the current one."""
@@ -267,6 +278,12 @@ class DnsProxy:
         if _DIGEST in dict(entry.headers):
             return decode_copy(entry.body).reply_to(data, question, random, over_tcp=over_tcp)
         return _as_reply_to(data, question, entry.body)
+
+
+def _read_all(udp: Datagrams) -> None:
+    until_s = time.thread_time() + READING_S
+    while udp.on_readable() and time.thread_time() < until_s:
+        pass
 
 
 def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:

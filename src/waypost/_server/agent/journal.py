@@ -91,7 +91,9 @@ class Entry(msgspec.Struct):
 
     @property
     def size(self) -> int:
-        return _ENTRY_BYTES + len(self.request.body) + 2 * len(self.request.target)
+        request = self.request
+        head = len(request.token) + sum(len(value) for _, value in request.headers)
+        return _ENTRY_BYTES + len(self.id) + head + len(request.body) + 2 * len(request.target)
 
     def has_expired(self, listed: AgentEntries) -> bool:
         """Return True if this status is older than its check's TTL, or the check is not listed."""
@@ -137,7 +139,7 @@ def _maintenance(service_id: str, request: Request) -> Entry:
 
 
 def _without_body(request: Request) -> Request:
-    """Drop a body that the registry ignores, because a removal is kept even in a full journal."""
+    """Drop a body that the registry ignores, so that it takes no space from other removals."""
     return msgspec.structs.replace(request, body=b"")
 
 
@@ -207,24 +209,34 @@ class Journal:
         """Return True if a listing from position ``mark`` may lack a check of an account."""
         return self._changed.get(tenant_of(account), 0) > mark
 
-    def require_room(self, entry: Entry) -> None:
-        """Raise ``Overloaded`` if an entry exceeds its account's share."""
+    def _has_room(self, entry: Entry) -> bool:
         before = self._entries.get(entry.key)
         growth = entry.size - (0 if before is None else before.size)
-        if growth > self._sizes.room(entry.account):
+        return growth <= self._sizes.room(entry.account)
+
+    def require_room(self, entry: Entry) -> None:
+        """Raise ``Overloaded`` if an entry exceeds its account's share."""
+        if not self._has_room(entry):
             raise Overloaded(
                 f"This agent has no room for more registrations of {describe(entry.account)}. "
                 "Deregister some services."
             )
 
     def add(self, entry: Entry) -> None:
-        """Add a pending entry."""
+        """Add a pending entry. If it exceeds its account's share, only drop the one it replaces.
+
+        That applies to removals, and to concurrent requests that have all passed ``require_room``.
+        """
+        has_room = self._has_room(entry)
         if (before := self._entries.get(entry.key)) is not None:
             self.drop(before)
         if entry.kind == "check" and entry.is_removal:
             entry.is_inline = before is None or before.is_inline
-        self._insert(entry)
-        self._is_saved &= entry.kind == "status"
+        if has_room:
+            self._insert(entry)
+            self._is_saved &= entry.kind == "status"
+        else:
+            entry.position = self.mark()
 
     def _insert(self, entry: Entry) -> None:
         entry.position = self.mark()
@@ -245,12 +257,12 @@ class Journal:
         if not pending:
             del self._pending[token]
 
-    def assign(self, entry: Entry, account: str) -> None:
-        """Count an entry toward another account, because a node has confirmed its token."""
-        if self._entries.get(entry.key) is entry:
-            self._sizes.add(entry.account, -entry.size)
-            self._sizes.add(account, entry.size)
-        entry.account = account
+    def _assign(self, entry: Entry, account: str) -> None:
+        """Count an entry toward the account of its confirmed token, if that account has room."""
+        self._sizes.add(entry.account, -entry.size)
+        if entry.size <= self._sizes.room(account):
+            entry.account = account
+        self._sizes.add(entry.account, entry.size)
 
     def confirm(self, entry: Entry, *, has_effect: bool = True) -> None:
         """Record that the registry has applied an entry, and drop the entries that it replaces."""
@@ -314,16 +326,17 @@ class Journal:
         Skip the ``held`` tokens, and the entries that wait for a successor of the default token
         with this hash.
         """
-        entries: list[Entry] = []
+        entries, accounts = list[Entry](), dict[str, str]()
         for token in self._pending:
             if token not in held and (own := list(self._sendable(token, default_hash))):
                 account = account_of(own[0].request)
+                accounts[token] = own[0].account if is_address(account) else account
                 entries += own
                 for entry in own:
                     if entry.account != account and not is_address(account):
-                        self.assign(entry, account)
+                        self._assign(entry, account)
         entries.sort(key=lambda each: (_ORDER[each.kind], each.position))
-        return in_turns(entries, lambda each: each.account)
+        return in_turns(entries, lambda each: accounts[each.request.token])
 
     def reconcile(self, session: str, listed: AgentEntries, mark: int) -> bool:
         """Compare the journal with the catalog, which was read after position ``mark``.

@@ -15,7 +15,7 @@ from waypost._protocol.identities import sha256_of
 from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.journal import Entry, Journal
-from waypost._server.agent.tunnels import Request, has_expired_token, is_outage
+from waypost._server.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.tenants import describe, tenant_of
 from waypost.errors import Unavailable
@@ -44,7 +44,7 @@ class Replay:
         self,
         journal: Journal,
         accounts: Accounts,
-        send: Callable[[Request], Awaitable[BufferedResponse]],
+        send: Callable[[Request, str], Awaitable[BufferedResponse]],
         default_token: Callable[[], str],
         on_progress: Callable[[], None],
     ) -> None:
@@ -112,7 +112,7 @@ class Replay:
             return None
         default_hash = sha256_of(self._default_token())
         try:
-            response = await self._send(entry.request)
+            response = await self._send(entry.request, BACKGROUND)
         except Unavailable:
             return 0
         status = response.status_code

@@ -8,7 +8,7 @@ states:
 - *In sync*: the session is open, and the registry has all registrations or ``CATCH_UP_S`` has
   passed. A client's writes wait only for the pending registrations with its own token.
 
-The channel's connection carries only the reports, which have a fixed size. All work for clients has
+The channel's connection carries only the reports, which are always small. All work for clients has
 other tasks and other connections to the same node, so no client can make the session expire.
 """
 
@@ -63,7 +63,7 @@ RETURN_S: Final = 2.0
 LISTED_BYTES_PER_S: Final = 4 << 20
 """The maximum rate of listings, which bounds a node's work if checks change constantly."""
 LOST_CHECKS_S: Final = 30.0
-"""How long results or listings may fail while the session is open, before the checks fail too.
+"""How long results or listings may fail before the reports name the failed checks.
 
 The agent tries another node after a third of this time.
 """
@@ -132,6 +132,7 @@ class AgentSession:
         """The time until which unsent failures keep the session expired."""
         self._failing_s: dict[int, float] = {}
         """The time since which each kind of request about checks has been failing."""
+        self._has_listing = False
         self._listed_mark = 0
         """The journal's position when the latest listing was last known to be current."""
         self._is_report_due = asyncio.Event()
@@ -188,8 +189,11 @@ class AgentSession:
     def report_soon(self) -> None:
         self._is_report_due.set()
 
-    async def send(self, request: Request) -> BufferedResponse:
-        """Send a request to the current node. See ``Tunnels.send`` for the errors."""
+    async def send(self, request: Request, account: str | None = None) -> BufferedResponse:
+        """Send a request to the current node, by default for the account of its token.
+
+        See ``Tunnels.send`` for the errors.
+        """
         if self.tunnels is None:
             raise NotSent(self._why)
         is_write = request.method != "GET"
@@ -198,7 +202,8 @@ class AgentSession:
         self._writes += is_write
         try:
             token = request.token or self.default_token()
-            return await self.tunnels.send(request, token, self.accounts.of(request))
+            account = self.accounts.of(request) if account is None else account
+            return await self.tunnels.send(request, token, account)
         finally:
             self._writes -= is_write
 
@@ -357,10 +362,13 @@ class AgentSession:
             self._sender(),
             is_first=self._state is None,
             has_unsent_failures=now_s < self._returns_s and self._checks.has_unsent_failures,
-            has_lost_checks=failing_s > LOST_CHECKS_S,
             # A registration that followed the removal would stay, with no session to expire.
             is_leaving=self.is_leaving and (not self._writes or now_s >= self._leaves_s),
         )
+        if failing_s > LOST_CHECKS_S:
+            # An agent that has never received a listing probes nothing.
+            failed = self._checks.unsent_failures() if self._has_listing else None
+            report = structs.replace(report, has_lost_checks=True, failed_checks=failed)
         body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
         if report.is_leaving:
             log.info("The machine %s has left.", self.name)
@@ -419,6 +427,7 @@ class AgentSession:
                     continue
                 listed, version = wire.decode_agent_entries(body), state.version
                 self._checks.update(listed.probed)
+                self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
             self._listed_mark = mark
             if self._journal.reconcile(state.session, listed, mark) and self._has_pending():

@@ -20,11 +20,22 @@ from waypost._client.options import CONNECT_TIMEOUT_S
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._server.api.consul.errors import error_response
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
+from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import SharedLimit
-from waypost.errors import TimedOut, TokenExpired, Unavailable, WaypostError, repr_without
+from waypost._server.tenants import SharedLimit, describe, tenant_of
+from waypost.errors import (
+    Overloaded,
+    TimedOut,
+    TokenExpired,
+    Unavailable,
+    WaypostError,
+    repr_without,
+)
 
 IDLE_MAX: Final = 8
 """The maximum number of unused connections that stay open. Each costs memory on both sides."""
@@ -34,6 +45,10 @@ OPENING_MAX: Final = 16
 """The maximum number of concurrent handshakes, so that a burst leaves time for other requests."""
 FINISH_S: Final = 2.0
 """How long a write may continue after a switch to another node. A commit takes milliseconds."""
+RECEIVED_BYTES_MAX: Final = UNREAD_BYTES_MAX
+"""The size of the responses that a tenant is receiving. It could not leave more unread either."""
+BACKGROUND: Final = ""
+"""The account of replays and refreshes, whose loops must not wait in the queue of one tenant."""
 NO_TOKEN: Final = "anonymous"
 """A token that stands for no token, and not for the default token. The value is Consul's."""
 _HOP_HEADERS: Final = (b"connection", b"content-length", b"date", b"transfer-encoding")
@@ -85,6 +100,7 @@ class Tunnels:
         self._busy: dict[_Tunnel, bool] = {}
         """The connections in use. The value is True if one is waiting for the result of a write."""
         self._opening = Slots(SharedLimit(OPENING_MAX))
+        self._received = SharedLimit(per_tenant=RECEIVED_BYTES_MAX)
         self._is_closed = False
 
     async def send(self, request: Request, token: str, account: str) -> BufferedResponse:
@@ -92,20 +108,27 @@ class Tunnels:
 
         Raises:
             NotSent: No connection could be opened, or the node closed it before the request.
-            TimedOut: The connection closed before the response, so the outcome is unknown.
+            TimedOut: The response was lost, so the outcome is unknown.
         """
         tunnel = self._take_idle()
         if tunnel is None:
             async with self._opening.hold(account):
                 tunnel = self._take_idle() or await self._open()
         self._busy[tunnel] = request.method != "GET"
+        tunnel.account = account
         try:
             response = await tunnel.exchange(_encode(request, token))
+            await pause(Priority.INPUT)  # One commit can end thousands of requests.
+        except Overloaded as error:
+            if request.method != "GET":
+                raise TimedOut(error.message) from None
+            return error_response(error)  # A retry would only displace another response.
         except BaseException:
             tunnel.abort()
             raise
         finally:
             del self._busy[tunnel]
+            tunnel.release()
         if tunnel.is_open and not self._is_closed and len(self._idle) < IDLE_MAX:
             self._idle.append(tunnel)
         else:
@@ -129,7 +152,7 @@ class Tunnels:
         return None
 
     async def _open(self) -> "_Tunnel":
-        tunnel = _Tunnel()
+        tunnel = _Tunnel(self._received)
         self._busy[tunnel] = False
         try:
             if not self._is_closed:
@@ -158,7 +181,9 @@ class Tunnels:
 class _Tunnel(asyncio.Protocol):
     """One connection, which exchanges one native frame and then HTTP messages."""
 
-    def __init__(self) -> None:
+    def __init__(self, received: SharedLimit) -> None:
+        self.account = ""
+        self._received, self._counted = received, 0
         self.hello: wire.AgentTunnel | None = None
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
@@ -183,6 +208,11 @@ class _Tunnel(asyncio.Protocol):
             return await self._response
         finally:
             self._response, self.used_s = None, loop.time()
+
+    def release(self) -> None:
+        """Drop the latest response, and stop counting it toward the account."""
+        self._received.add(self.account, -self._counted)
+        self._body, self._counted = [], 0
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -224,7 +254,24 @@ class _Tunnel(asyncio.Protocol):
             self._headers.append((name.lower(), value))
 
     def on_body(self, body: bytes) -> None:
-        self._body.append(body)
+        received, account = self._received, self.account
+        if self._response is None or self._response.done():
+            return
+        # One response may have any size, as it may on a node.
+        is_alone = received.held_by_tenant(tenant_of(account)) == self._counted
+        if is_alone or len(body) <= received.room(account):
+            self._body.append(body)
+            self._counted += len(body)
+            received.add(account, len(body))
+        else:
+            self.release()
+            self.abort()
+            self._finish(
+                Overloaded(
+                    f"This agent is receiving too many large responses for {describe(account)}, "
+                    "and has dropped the one to this request. Send fewer requests at a time."
+                )
+            )
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()

@@ -4,6 +4,7 @@ import errno
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -71,6 +72,19 @@ def test_earlier_tokens_do_not_displace_current_entries(monkeypatch: pytest.Monk
         stored.put(entry(b"token %d" % number, b"web", request=b"web", used_s=long_ago_s))
 
     assert [each.subject for each in stored if each.owner == cache.DNS_OWNER] == [b"web", b"db"]
+
+
+def test_large_entry_examines_each_old_entry_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 110_000)
+    stored, long_ago_s = Cache(None), time.monotonic() - 2 * cache.ABANDONED_S
+    for number in range(100):
+        stored.put(entry(cache.DNS_OWNER, b"%d" % number, request=b"web", used_s=long_ago_s))
+    monkeypatch.setattr(stored, "can_refresh", can_refresh := Mock(return_value=True))
+
+    stored.put(replace(entry(b"other", b"large"), body=bytes(50_000)))
+
+    assert len(stored) < 60
+    assert can_refresh.call_count == 100
 
 
 def test_token_is_forgotten_with_its_last_entry() -> None:

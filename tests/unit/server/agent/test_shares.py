@@ -2,11 +2,15 @@
 
 import asyncio
 import contextlib
+import socket
+import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from dns.message import make_query
 
 from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server, secured_config
@@ -19,15 +23,17 @@ from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import accounts, cache, checks, consul, dns, journal, link, session
 from waypost._server.agent.replay import LOGGED_MAX
 from waypost._server.agent.tunnels import Request
+from waypost._server.api.dns import datagrams
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.checks import agent_sessions
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
+from waypost._server.runtime.scheduler import TIME_SLICE_S
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
-from waypost.errors import Overloaded
+from waypost.errors import Overloaded, Unavailable
 
 Start = Callable[[], contextlib.AbstractAsyncContextManager[RunningAgent]]
 PROBE = {"TCP": "127.0.0.1:9", "Interval": "1s"}
@@ -99,7 +105,71 @@ def throttle(agent: RunningAgent, token: str, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(type(tunnels), "send", send_or_reject)
 
 
+class Steps:
+    """The number of steps of some work in each iteration of the event loop."""
+
+    def __init__(self, duration_s: float = TIME_SLICE_S) -> None:
+        self.counts = Counter[int]()
+        self._duration_s, self._iteration = duration_s, 0
+
+    def take(self) -> None:
+        if self._iteration not in self.counts:
+            asyncio.get_running_loop().call_soon(self._advance)
+        self.counts[self._iteration] += 1
+        until_s = time.thread_time() + self._duration_s
+        while time.thread_time() < until_s:
+            pass
+
+    def _advance(self) -> None:
+        self._iteration += 1
+
+    async def most_at_once(self, total: int) -> int:
+        await wait_until(lambda: self.counts.total() >= total, "all steps are taken")
+        return max(self.counts.values())
+
+
+def send_queries(agent: RunningAgent, count: int) -> None:
+    address = split_host_port(agent.agent.addresses["dns"])
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+        for number in range(count):
+            udp.sendto(make_query(f"n{number}.service.consul", "A").to_wire(), address)
+
+
 # The heartbeat and the checks
+
+
+async def test_probes_that_are_due_together_leave_time_for_the_heartbeat(
+    start: Start, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def probe(*_: object) -> ProbeResult:
+        steps.take()
+        return ProbeResult("passing", "ok")
+
+    steps = Steps()
+    monkeypatch.setattr(Probes, "probe", probe)
+    monkeypatch.setattr(checks, "SOON_S", 0)
+    async with start() as agent:
+        await add_checks(agent, "other", other, 20)
+
+        assert await steps.most_at_once(20) < 10
+
+
+async def test_responses_that_arrive_together_leave_time_for_the_heartbeat(
+    start: Start, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = Steps()
+    async with start() as agent:
+        index = (await agent.get("health/service/other", token=other)).headers["x-consul-index"]
+        monkeypatch.setattr(cache.Cache, "put", lambda *_: steps.take())
+        path, tunnels = f"health/service/other?index={index}", agent.agent.session.tunnels
+        assert tunnels is not None
+        held = [asyncio.create_task(agent.get(path, token=other)) for _ in range(12)]
+        await wait_until(lambda: sum(bool(t.account) for t in tunnels._busy) == 12, "all wait")
+
+        await agent.register("other", token=other)
+
+        await asyncio.gather(*held)
+        assert await steps.most_at_once(12) < 6
 
 
 async def test_idle_agent_sends_only_heartbeats_on_one_connection(
@@ -202,6 +272,52 @@ async def test_checks_fail_without_results_but_the_session_stays(
         await wait_until(lambda: statuses(server, "web") == ["passing"], "the check recovers")
 
 
+async def test_only_failed_checks_fail_while_no_result_can_be_sent(
+    server: LocalServer,
+    start: Start,
+    web: str,
+    other: str,
+    probes: dict[str, ProbeResult],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def refuse(*_: object) -> bytes:
+        raise Unavailable("The node accepts no more connections.")
+
+    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
+    monkeypatch.setattr(checks, "next_s", lambda *_: 0.05)
+    probes["other"] = probes["web"]
+    async with start() as agent:
+        for name, token in ("web", web), ("other", other):
+            await add_checks(agent, name, token, FailuresBeforeCritical=1)
+        await wait_until(
+            lambda: statuses(server, "web") == statuses(server, "other") == ["passing"], "both pass"
+        )
+
+        monkeypatch.setattr(link.Link, "request", refuse)
+        probes["other"] = ProbeResult("critical", "refused")
+
+        await wait_until(lambda: statuses(server, "other") == ["critical"], "the check fails")
+        assert statuses(server, "web") == ["passing"]
+
+
+@pytest.mark.usefixtures("probes")
+async def test_checks_fail_if_a_new_process_cannot_list_them(
+    server: LocalServer, start: Start, web: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(_: object) -> None:
+        raise Overloaded("The node is busy.")
+
+    async with start() as agent:
+        await add_checks(agent, "web", web)
+        await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
+    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
+    monkeypatch.setattr("waypost._server.agent.app.HOLD_S", 0)
+    monkeypatch.setattr(server.features.agents, "entries", refuse)
+
+    async with start():
+        await wait_until(lambda: statuses(server, "web") == ["critical"], "the check fails")
+
+
 async def test_returning_machine_does_not_show_its_old_results(
     server: LocalServer,
     relay: Relay,
@@ -276,6 +392,40 @@ async def test_made_up_names_do_not_displace_cached_answers(
         await cut(relay, agent)
 
         assert await agent.lookup("web.service.consul") == ["127.0.0.1"]
+
+
+async def test_queries_do_not_wait_in_the_socket(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = Steps(0)
+    monkeypatch.setattr(datagrams, "BATCH", 2)
+    monkeypatch.setattr(dns, "READING_S", 60)
+    monkeypatch.setattr(dns, "_parse", lambda _: steps.take())
+    async with start() as agent:
+        send_queries(agent, 20)
+
+        assert await steps.most_at_once(20) > 2
+
+
+@pytest.mark.parametrize("step", ["_find", "_cached_reply"])
+async def test_queries_that_start_or_fail_together_leave_time_for_the_heartbeat(
+    start: Start, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    async def fetch(*arguments: object) -> None:
+        waiting.append(arguments)
+        await has_failed.wait()
+
+    steps, waiting, has_failed = Steps(), list[object](), asyncio.Event()
+    function = getattr(dns.DnsProxy, step)
+    monkeypatch.setattr(dns, "READING_S", 60)
+    monkeypatch.setattr(dns.DnsProxy, "_fetch", fetch)
+    monkeypatch.setattr(dns.DnsProxy, step, lambda *more: steps.take() or function(*more))
+    async with start() as agent:
+        send_queries(agent, 20)
+        await wait_until(lambda: len(waiting) == 20, "the queries wait")
+        has_failed.set()
+
+        assert await steps.most_at_once(20) < 10
 
 
 async def test_query_outlasts_a_failover(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -374,6 +524,71 @@ async def test_no_tenant_or_invented_token_fills_the_journal_even_after_a_restar
                 )
             assert response.status_code == 429
         await agent.register("web", token=web)
+
+
+async def test_large_headers_count_toward_the_journal(
+    start: Start, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
+    async with start() as agent:
+        for headers in {"accept": "x" * 6_000}, {"x-consul-token": "x" * 6_000}:
+            response = await agent.client.put(
+                "agent/service/register",
+                json={"Name": "other"},
+                headers={"x-consul-token": other} | headers,
+            )
+            assert response.status_code == 429
+
+
+async def test_removals_and_concurrent_registrations_leave_room_in_the_journal(
+    start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
+    async with start() as agent:
+        await agent.wait_for_sync()
+        await add_checks(agent, "other", other, 5)
+        for number in range(1, 6):
+            path = f"agent/check/deregister/service:other:{number}?unused={'x' * 1_000}"
+            await agent.put(path, token=other)
+        await agent.register("web", token=web)
+
+        bodies = [{"Name": "other", "ID": f"other-{number}"} for number in range(12)]
+        path = f"agent/service/register?token={other}"
+        await asyncio.gather(*(agent.client.put(path, json=body) for body in bodies))
+        assert agent.agent._journal._sizes.held("other") <= 5_000
+
+
+def test_confirmed_token_does_not_move_entries_beyond_its_share(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
+    saved = journal.Journal("m1", None)
+    for number, account in enumerate(["other"] * 9 + [account_at("127.0.0.1")]):
+        saved.add(journal.Entry("service", str(number), Request("PUT", b"/"), account=account))
+
+    assert len(saved.pending(b"default", lambda _: "other", ())) == 10
+    assert saved._sizes.held("other") <= 5_000
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_replay_and_refresh_do_not_wait_for_the_handshakes_of_a_tenant(
+    server: LocalServer, relay: Relay, start: Start, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def take(self: Slots, account: str) -> None:
+        await (asyncio.Event().wait() if account == "other" else take_slot(self, account))
+
+    take_slot = Slots.take
+    monkeypatch.setattr("waypost._server.agent.tunnels.IDLE_MAX", 0)
+    async with start() as agent:
+        await agent.get("health/service/other", token=other)
+        await cut(relay, agent)
+        await agent.register("other", token=other)
+
+        monkeypatch.setattr(Slots, "take", take)
+        relay.switch(server.native_address)
+
+        stored = agent.agent._lookups.cache
+        await wait_until(lambda: any(b"other" in each.body for each in stored), "it is refreshed")
 
 
 @pytest.mark.usefixtures("no_hold")

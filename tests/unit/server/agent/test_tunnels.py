@@ -12,9 +12,10 @@ from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
-from waypost._server.agent.tunnels import NotSent, _Tunnel
+from waypost._server.agent.tunnels import RECEIVED_BYTES_MAX, NotSent, _Tunnel
 from waypost._server.listeners import HttpListener
-from waypost.errors import TimedOut
+from waypost._server.tenants import SharedLimit, account_at
+from waypost.errors import Overloaded, TimedOut
 
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
 
@@ -24,8 +25,9 @@ async def exchange(tunnel: _Tunnel, response: bytes) -> None:
     await tunnel.exchange(b"")
 
 
-async def open_tunnel() -> _Tunnel:
-    tunnel, transport = _Tunnel(), Mock(is_closing=Mock(return_value=False))
+async def open_tunnel(received: SharedLimit | None = None, account: str = "") -> _Tunnel:
+    tunnel = _Tunnel(received or SharedLimit(1))
+    tunnel.account, transport = account, Mock(is_closing=Mock(return_value=False))
     transport.abort = lambda: asyncio.get_running_loop().call_soon(tunnel.connection_lost, None)
     tunnel.connection_made(transport)
     await exchange(tunnel, encode_frame(wire.PIECE, 1, wire.encode(b"")))
@@ -47,6 +49,33 @@ async def test_surplus_response_does_not_reach_the_next_request() -> None:
     await wait_until(lambda: not tunnel.is_open, "the tunnel is closed")
     with pytest.raises(NotSent):
         await tunnel.exchange(b"")
+
+
+async def test_responses_of_one_tenant_stop_at_its_limit() -> None:
+    received, large = SharedLimit(per_tenant=10), OK.replace(b": 0", b": 20") + bytes(20)
+    first, second, web = [await open_tunnel(received, each) for each in ("other", "other", "web")]
+
+    await exchange(first, large)
+    with pytest.raises(Overloaded):
+        await exchange(second, large)
+    await exchange(web, large)
+
+    first.release()
+    assert (received.held("other"), received.held("web")) == (0, 20)
+
+
+async def test_dropped_response_fails_a_read_at_once_and_leaves_a_write_unknown(
+    server: LocalServer,
+) -> None:
+    async with running(server.native_address) as agent:
+        await agent.put("kv/a", 1)
+        tunnels = agent.agent.session.tunnels
+        assert tunnels is not None
+        assert not tunnels._received.total
+        tunnels._received.add(account_at("127.0.0.1"), RECEIVED_BYTES_MAX)
+
+        assert "large responses" in (await agent.get("kv/a", 429)).text
+        assert (await agent.client.put("kv/a")).status_code >= 500
 
 
 async def test_write_follows_a_request_whose_body_was_not_read(tmp_path: Path) -> None:

@@ -107,8 +107,8 @@ class Datagrams:
     def close(self) -> None:
         self._socket.close()
 
-    def on_readable(self) -> None:
-        """Answer a batch of pending queries.
+    def on_readable(self) -> bool:
+        """Answer a batch of pending queries, and return True if more may be pending.
 
         The replies are sent together after the whole batch is processed. A resolver that has sent
         many queries can then read several replies per wakeup.
@@ -116,7 +116,7 @@ class Datagrams:
         read, reply_to = self._socket.recvfrom, self._reply
         replies: list[tuple[Source, Address, bytes]] = []
         source: Source = []
-        until_s = perf_counter() + TIME_SLICE_S
+        until_s, has_more = perf_counter() + TIME_SLICE_S, True
         for _ in range(BATCH):
             try:
                 if self._is_wildcard:
@@ -125,6 +125,7 @@ class Datagrams:
                 else:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
+                has_more = False
                 break
             # This error is usually caused by an ICMP message about an earlier reply, so keep
             # reading.
@@ -147,6 +148,7 @@ class Datagrams:
                 break
         for source, sender, answer in replies:
             self._send(source, sender, answer)
+        return has_more
 
     def _send(self, source: Source, sender: Address, reply: bytes) -> None:
         if sender[0][:4] != _LOCAL and not (reply := self._allowed(sender, reply)):

@@ -38,6 +38,7 @@ from waypost._protocol.health_checks import (
     NodeName,
     abbreviated,
     agent_of,
+    check_hash,
     cut_output,
     is_live_agent,
     validate_node,
@@ -141,15 +142,27 @@ class AgentOperations:
         if not await self.machines.join(report):
             await self._renew_session(report.name)
         if report.has_lost_checks:
-            states = _probed(report.name, await self._states(report.name))
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
-                await self._fail(states, _LOST_OUTPUT)
+                await self._fail_lost(report)
         entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
         checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
         session_id = f"{node.cluster}:{entry.revision}"
         return wire.AgentState(session_id, version, self._summarize_changes())
+
+    async def _fail_lost(self, report: wire.AgentReport) -> None:
+        """Fail the checks that have failed on the agent, and those that have never had a result.
+
+        The agent still probes the others, so their status is right.
+        """
+        failed = None if report.failed_checks is None else set(report.failed_checks)
+        lost = [
+            each
+            async for each in cooperatively(_probed(report.name, await self._states(report.name)))
+            if failed is None or not each.output or check_hash(each) in failed
+        ]
+        await self._fail(lost, _LOST_OUTPUT)
 
     async def _renew_session(self, name: NodeName) -> None:
         # Reviving a session is a write, and the results may have used up the agent's write rate.
