@@ -167,7 +167,9 @@ async def test_only_the_registering_token_can_change_a_node_check(
 ) -> None:
     token = await allow(server, "monitor", register=(), resolve=(), agent=("m1",))
     other = await agent_token(server, "m2")
+    entry = server.node.catalog.nodes.entries["m1"]
     await agent.put("agent/check/register", {"Name": "disk", "TTL": "10m"}, token=token)
+    assert server.node.catalog.nodes.entries["m1"] == entry, "The machine keeps its id."
 
     for operation in ("pass", "deregister"):
         await agent.put(f"agent/check/{operation}/disk", status=404)

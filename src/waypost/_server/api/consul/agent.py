@@ -132,7 +132,8 @@ class Agent:
     @property
     def is_registered(self) -> bool:
         """True if the node has an explicit entry, with an address, in the catalog."""
-        return self.node in self._call.reads.catalog.nodes.entries
+        # An agent writes its own entry, which the client may be unable to see.
+        return self._call.agent is not None or self.node in self._call.reads.catalog.nodes.entries
 
     @property
     def address(self) -> str:
