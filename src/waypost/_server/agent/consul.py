@@ -42,6 +42,8 @@ from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.requests import check_head, check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
 from waypost._server.tenants import SharedLimit, account_at, describe, is_address
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
@@ -380,6 +382,7 @@ class ConsulProxy:
 
     async def _write(self, path: str, request: Request) -> BufferedResponse:
         """Send a write to a node, or add it to the journal if no node responds in time."""
+        await pause(Priority.INPUT)  # Many bodies can end together, and each takes time to decode.
         session, began_s = self._session, time.monotonic()
         entry = entry_of(path, request)
         if entry is not None:

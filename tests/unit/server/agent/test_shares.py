@@ -526,6 +526,26 @@ async def test_no_tenant_or_invented_token_fills_the_journal_even_after_a_restar
         await agent.register("web", token=web)
 
 
+async def test_bodies_that_end_together_leave_time_for_the_heartbeat(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_body(request: object) -> bytes:
+        waiting.append(request)
+        await has_ended.wait()
+        return b""
+
+    steps, waiting, has_ended = Steps(), list[object](), asyncio.Event()
+    monkeypatch.setattr(consul, "read_body", read_body)
+    monkeypatch.setattr(consul, "entry_of", lambda *_: steps.take())
+    async with start() as agent:
+        writes = asyncio.gather(*(agent.put("kv/web", status=403) for _ in range(12)))
+        await wait_until(lambda: len(waiting) == 12, "the requests have begun")
+        has_ended.set()
+
+        await writes
+        assert await steps.most_at_once(12) < 6
+
+
 async def test_large_headers_count_toward_the_journal(
     start: Start, other: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
