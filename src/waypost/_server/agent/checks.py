@@ -31,6 +31,7 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
 from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, in_turns
 from waypost._server.transport.dialer import COUNTED_S, DIALS_FOR, Dialer
@@ -163,6 +164,7 @@ class _RunningCheck:
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
+        ACCOUNT.set(self.account)
         DIALS_FOR.set(self.account)
         check, clock = self.stored.check, asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.

@@ -43,7 +43,7 @@ from waypost._server.api.http_server.requests import check_head, check_origin, r
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
-from waypost._server.runtime.scheduler import Priority
+from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import SharedLimit, account_at, describe, is_address
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
@@ -167,7 +167,7 @@ class ConsulProxy:
             http.client.info.count_toward_account(account)
         request = msgspec.structs.replace(request, body=await read_body(http))
         limit = self._blocking if method == "GET" and _is_blocking(query) else self._requests
-        account = await self._admit(request, limit)
+        ACCOUNT.set(account := await self._admit(request, limit))
         try:
             return await self._handle(http, request, query)
         finally:

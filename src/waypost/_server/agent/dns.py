@@ -49,7 +49,7 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
-from waypost._server.runtime.scheduler import Priority
+from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost._server.transport.allowed_addresses import network_of
@@ -174,6 +174,7 @@ class DnsProxy:
             return
 
         async def answer() -> None:
+            ACCOUNT.set(account)
             await pause(queue.priority)
             send(await self._reply(data, question, account, over_tcp))
 

@@ -30,7 +30,7 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
-from waypost._server.runtime.scheduler import TIME_SLICE_S
+from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, Unavailable
@@ -343,6 +343,27 @@ async def test_returning_machine_does_not_show_its_old_results(
         relay.switch(server.native_address)
         await agent.wait_for_sync()
         assert seen == {"critical"}
+
+
+@pytest.mark.usefixtures("probes")
+async def test_work_takes_the_turns_of_its_account(
+    start: Start, web: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def pause(*_: object) -> None:
+        seen.append(ACCOUNT.get())
+
+    seen = list[str]()
+    for module in checks, consul, dns:
+        monkeypatch.setattr(module, "pause", pause)
+    async with start() as agent:
+        await agent.lookup("m1.node.consul")
+        assert seen[0] == account_at("127.0.0.1")
+        agent.agent._lookups.cache.revoke(agent.agent._lookups.cache)  # Prevent a refresh.
+        seen.clear()
+
+        await add_checks(agent, "web", web)
+        await wait_until(lambda: len(seen) > 1, "the check is probed")
+        assert set(seen) == {"web"}
 
 
 # DNS
