@@ -331,6 +331,8 @@ class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The TTL of every check by id, which is 0 for the other kinds of check."""
     probed: dict[str, list[CheckState]]
     """The checks that the agent must run, by the account of their owner."""
+    session: str = ""
+    """The value of ``AgentState.session`` at the end of the listing."""
 
 
 class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):

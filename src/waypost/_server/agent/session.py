@@ -425,7 +425,9 @@ class AgentSession:
                 body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
                     continue
-                listed, version = wire.decode_agent_entries(body), state.version
+                if (latest := wire.decode_agent_entries(body)).session != state.session:
+                    continue  # The machine was removed meanwhile, which must not empty the journal.
+                listed, version = latest, state.version
                 self._checks.update(listed.probed)
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.

@@ -344,3 +344,25 @@ async def test_running_agent_returns_after_force_leave(server: LocalServer) -> N
         await server.request("/v1/agent/force-leave/m1", method="PUT")
 
         await wait_until(lambda: instances(server), "the agent has registered the service again")
+
+
+async def test_listing_after_a_force_leave_does_not_erase_the_journal(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def leave_and_list(name: str) -> object:
+        patch.undo()
+        await server.request("/v1/agent/force-leave/m1", method="PUT")
+        has_left.set()
+        return await server.features.agents.entries(name)
+
+    has_left = asyncio.Event()
+    async with running(server.native_address) as agent:
+        await agent.register("web")
+        mark, own = agent.agent._journal.mark(), agent.agent.session
+        await wait_until(lambda: own._listed_mark > mark, "the service is listed")
+        with monkeypatch.context() as patch:
+            patch.setattr(server.features.agents, "entries", leave_and_list)
+            await agent.register("db")
+            await has_left.wait()
+
+        await wait_until(lambda: server.node.catalog.service("web"), "the service returns")

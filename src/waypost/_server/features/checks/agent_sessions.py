@@ -144,12 +144,14 @@ class AgentOperations:
         if report.has_lost_checks:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
                 await self._fail_lost(report)
-        entry = node.catalog.nodes.entries.get(report.name) or NodeEntry(report.name)
         checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
-        session_id = f"{node.cluster}:{entry.revision}"
-        return wire.AgentState(session_id, version, self._summarize_changes())
+        return wire.AgentState(self._session_id(report.name), version, self._summarize_changes())
+
+    def _session_id(self, name: NodeName) -> str:
+        entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)
+        return f"{self._node.cluster}:{entry.revision}"
 
     async def _fail_lost(self, report: wire.AgentReport) -> None:
         """Fail the checks that have failed on the agent, and those that have never had a result.
@@ -230,7 +232,8 @@ class AgentOperations:
                 short = msgspec.structs.replace(state, output=abbreviated(state.output))
                 probed.setdefault(owner, []).append(short)
         await self._fail(unprobed, _NO_ROOM_OUTPUT)
-        return wire.AgentEntries([abbreviated(each) for _, each in keys], ttls_ms, probed)
+        ids = [abbreviated(each) for _, each in keys]
+        return wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
 
     async def _states(self, name: NodeName) -> list[CheckState]:
         catalog = self._node.catalog
