@@ -76,7 +76,8 @@ def fixes_first_part(glob: str) -> bool:
 
 
 def are_disjoint(glob: str, other: str) -> bool:
-    """Return True if the texts before their placeholders show that no value matches two globs."""
+    """Return True if two globs differ before their first placeholder, so no value matches both."""
+    # The newline marks the end of a glob, so that "a" and "ab" differ.
     starts = (_PLACEHOLDERS.split(f"{each}\n")[0] for each in (glob, other))
     return not all(map(eq, *starts))
 

@@ -71,7 +71,7 @@ The tokens of a rule expire together. The rest follow in the next seconds, and u
 already refuses them on new connections.
 """
 _IDENTITY_TOKENS: Final = 10
-"""The number of tokens that take as long to review as their identity itself."""
+"""The fixed cost of reviewing an identity, as a number of tokens."""
 EXPIRED_MAX: Final = 8
 """The number of expired tokens that an identity retains while it has a valid one.
 

@@ -81,8 +81,8 @@ class Node:
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
         )
         self.offer = self.writes.offer
-        self.pending_results = PendingResults()
         """Queue a write (see ``WriteQueue.offer``)."""
+        self.pending_results = PendingResults()
         self.awaited = AwaitedWrites()
         self.restore = Restore(self.writes, clock)
         self.freshness = Freshness(name, clock)

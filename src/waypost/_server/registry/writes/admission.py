@@ -29,7 +29,7 @@ RESULT_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 Together with the tenants' own writes, it stays within the level at which requests are rejected.
 """
 _RESULT_BYTES_MIN: Final = BYTES_WAITING_MAX // COMMANDS_WAITING_MAX
-"""The least size of a result, so that the results also take at most an eighth of the commands."""
+"""The minimum size that a result counts, which also limits results to 1/8 of the commands."""
 BACKUPS_MAX: Final = 2
 """The maximum number of concurrent backups.
 
@@ -82,7 +82,7 @@ class Admission:
 class PendingResults:
     """The results of health checks that the node is writing for its tenants.
 
-    They do not count toward a tenant's own writes, which could then keep a failed check passing.
+    They are counted apart from a tenant's own writes, which could otherwise delay a failure.
     """
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class PendingResults:
         """Count a write, and return the function that ends it. The account "" has no limit.
 
         Raises:
-            Overloaded: The account or its tenant has its share.
+            Overloaded: The account or its tenant has used up its share.
         """
         size = max(size, commands * _RESULT_BYTES_MIN) if account else 0
         if size > self._bytes.room(account):
