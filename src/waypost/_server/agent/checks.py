@@ -34,7 +34,7 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, in_turns
-from waypost._server.transport.dialer import COUNTED_S, DIALS_FOR, Dialer
+from waypost._server.transport.dialer import COUNTED_S, Dialer
 
 log = logging.getLogger("waypost.agent")
 
@@ -165,7 +165,6 @@ class _RunningCheck:
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)
-        DIALS_FOR.set(self.account)
         check, clock = self.stored.check, asyncio.get_running_loop().time
         # A program often registers shortly before it listens, so a new check gets a grace period.
         appears_by_s = clock() + (0 if self.stored.output else check.interval_ms / 1000)

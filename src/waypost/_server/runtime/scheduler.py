@@ -42,7 +42,7 @@ STALL_WINDOW_S: Final = 60.0
 
 Callback = Callable[[], object]
 ACCOUNT: Final = ContextVar("account", default="")
-"""The account in whose turns the current task resumes after it has waited for a slice."""
+"""The account that the current task's time slices and outgoing connections count toward."""
 
 
 class Priority(IntEnum):

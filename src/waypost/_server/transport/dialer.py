@@ -14,11 +14,11 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Collection
-from contextvars import ContextVar
 from typing import Final, TypeVar
 
 from waypost._client.host_names import LOOKUP_TIMEOUT_S, THREADS_MAX, HostNames, try_each
 from waypost._protocol.ip import Address, is_loopback, read_address
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
@@ -40,8 +40,6 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
-DIALS_FOR: Final = ContextVar("dials_for", default="")
-"""The account on whose behalf the current task connects, or "" if it needs no share."""
 
 _T = TypeVar("_T")
 
@@ -86,7 +84,7 @@ class Dialer:
                 )
 
     async def _load(self, name: str) -> bool:
-        if not (account := DIALS_FOR.get()) or self._names.is_loaded(name):
+        if not (account := ACCOUNT.get()) or self._names.is_loaded(name):
             return await self._names.load(name)
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
@@ -185,7 +183,7 @@ class Dialer:
         if is_loopback(address):
             return await talk(address)
         # Normalize the address, so that different notations of it share one connection count.
-        target, account = read_address(address), DIALS_FOR.get()
+        target, account = read_address(address), ACCOUNT.get()
         counted = self._counted.setdefault(target, SharedLimit(CONNECTIONS_PER_ADDRESS_MAX))
         if not counted.has_room(account):
             raise NotDialled(

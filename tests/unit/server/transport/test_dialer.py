@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import wait_until
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import (
     CONNECTIONS_PER_ADDRESS_MAX,
-    DIALS_FOR,
     Dialer,
     NotDialled,
 )
@@ -183,7 +183,7 @@ async def test_connections_per_address_are_limited() -> None:
 async def test_one_tenant_leaves_connections_to_an_address_for_another() -> None:
     dialer, results = Dialer(), list[bool]()
     for account in [*(f"s{number}@guest" for number in range(CONNECTIONS_PER_ADDRESS_MAX)), "web"]:
-        DIALS_FOR.set(account)
+        ACCOUNT.set(account)
         results.append(bool(await reached(dialer, "10.0.0.7")))
 
     assert not all(results)

@@ -22,7 +22,8 @@ from waypost._server.config import NodeConfig, ServerConfig
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.transport.dialer import DIALS_FOR, Dialer
+from waypost._server.runtime.scheduler import ACCOUNT
+from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest, encode
 
 
@@ -115,10 +116,10 @@ async def test_probe_is_not_failed_by_the_lookups_of_other_names(
 @pytest.mark.usefixtures("names")
 async def test_slow_names_of_one_tenant_leave_threads_for_another() -> None:
     dialer = Dialer()
-    DIALS_FOR.set("guest")
+    ACCOUNT.set("guest")
     slow = [asyncio.create_task(dialer.load_names(f"slow-{n}", "")) for n in range(2 * THREADS_MAX)]
     await asyncio.sleep(0)
-    DIALS_FOR.set("web")
+    ACCOUNT.set("web")
 
     await dialer.load_names("known", "")
 

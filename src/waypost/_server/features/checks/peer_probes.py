@@ -19,8 +19,8 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
-from waypost._server.transport.dialer import DIALS_FOR
 from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.health_checks")
@@ -85,7 +85,7 @@ class PeerProbes:
             raise Unavailable("This node is running too many probes. Try again in a moment.")
         self._free -= 1
         self._shares.add(account, bool(account))
-        DIALS_FOR.set(account)
+        ACCOUNT.set(account)
         try:
             return _encode(await self._probes.probe(check))
         finally:

@@ -22,9 +22,10 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.wire import Verified
 from waypost._server.registry.sessions.leases import PortState
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import FairQueue, SharedLimit
-from waypost._server.transport.dialer import DIALS_FOR, Dialer, NotDialled
+from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")
@@ -98,7 +99,7 @@ class Reachability:
         return "open"
 
     async def _dial(self, host: str, port: int, seen_as: str, account: str) -> None:
-        DIALS_FOR.set(account)
+        ACCOUNT.set(account)
         origin = self._dialer.allowed.registered_from(seen_as)
         await self._dialer.load_names(host, origin)
         async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):

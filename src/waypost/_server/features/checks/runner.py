@@ -71,8 +71,8 @@ from waypost._server.features.checks.ttl_checks import TtlChecks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit
-from waypost._server.transport.dialer import DIALS_FOR
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Revision, ServiceName
 
@@ -401,7 +401,7 @@ class CheckRunner:
         return result
 
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
-        DIALS_FOR.set(entry.account)
+        ACCOUNT.set(entry.account)
         check = requested = entry.state.check
         best, catalog = self._best_node(entry, self._members), self._node.catalog
         is_stand_in = best not in ("", self._node.name)
