@@ -159,10 +159,10 @@ class SharedLimit:
         accounts = self._accounts[tenant]
         return max(accounts, key=accounts.__getitem__)
 
-    def draining(self) -> Iterator[str]:
+    def largest_first(self) -> Iterator[str]:
         """Yield the result of ``largest`` repeatedly, while the caller only releases units.
 
-        A large entry can evict those of thousands of accounts, which are compared only once here.
+        This is faster if one large entry evicts the entries of thousands of accounts.
         """
         heaps: dict[str, list[tuple[int, str]]] = {}
         while self._by_tenant:

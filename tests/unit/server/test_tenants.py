@@ -63,7 +63,7 @@ def test_draining_follows_the_largest_account() -> None:
     limit, order = SharedLimit(100), list[str]()
     for account, count in (("web", 5), ("a@guest", 3), ("b@guest", 4)):
         limit.add(account, count)
-    for account in limit.draining():
+    for account in limit.largest_first():
         order.append(account)
         limit.add(account, -min(3, limit.held(account)))
 

@@ -38,7 +38,7 @@ A client that logs in regularly leaves such entries behind with each of its toke
 _ENTRY_BYTES: Final = 1_024
 """The approximate memory that an entry uses in addition to its subject and body."""
 _FREED_SHARE: Final = 64
-"""The divisor of the space that an eviction frees, so that few insertions scan all entries."""
+"""An eviction frees 1/64 of the space, so that few insertions have to scan all entries."""
 _CHECKSUM_BYTES: Final = 4
 _RANKS: Final = range(4)
 """The values of ``Entry.rank``, in the order of eviction."""
@@ -184,8 +184,8 @@ class Cache:
         entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
         unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
         yield from [each.key for each in unused if not self.can_refresh(each)]
-        anonymous = chain.from_iterable(each.draining() for each in self._anonymous_sizes)
-        for largest in self._sizes.draining():
+        anonymous = chain.from_iterable(each.largest_first() for each in self._anonymous_sizes)
+        for largest in self._sizes.largest_first():
             account = next(anonymous) if is_address(largest) else largest
             keys = next(filter(None, (self._groups.get((account, rank)) for rank in _RANKS)))
             yield next(iter(keys))

@@ -67,7 +67,7 @@ QUERY_BYTES_MAX: Final = 1_232
 READING_S: Final = 0.02
 """The CPU time for reading queries in one iteration of the event loop, which suffices for hundreds.
 
-The socket's queue is shared by all clients, so the queries must leave it for their own queues.
+The socket's queue is shared by all clients, so queries must quickly move to per-account queues.
 """
 _DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
 _DIGEST: Final = b"digest"

@@ -46,7 +46,7 @@ OPENING_MAX: Final = 16
 FINISH_S: Final = 2.0
 """How long a write may continue after a switch to another node. A commit takes milliseconds."""
 RECEIVED_BYTES_MAX: Final = UNREAD_BYTES_MAX
-"""The size of the responses that a tenant is receiving. It could not leave more unread either."""
+"""The total size of the responses in transit for one tenant, which equals its unread limit."""
 BACKGROUND: Final = ""
 """The account of replays and refreshes, whose loops must not wait in the queue of one tenant."""
 NO_TOKEN: Final = "anonymous"
