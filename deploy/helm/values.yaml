@@ -9,6 +9,14 @@ image:
   # Such as [{name: my-secret}].
   pullSecrets: []
 
+# The objects are named after the release, unless you set one of these. Do not change them after the
+# installation, because nodes with new names get new volumes and start an empty registry.
+# This replaces the label app.kubernetes.io/name. The objects are named RELEASE-NAME, unless the
+# release's name contains NAME.
+nameOverride: ""
+# This replaces the release's name in the names of all objects.
+fullnameOverride: ""
+
 # Labels for all objects and pods, and annotations for all objects.
 commonLabels: {}
 commonAnnotations: {}
@@ -53,11 +61,12 @@ dnsConfig: {}
 nodeSelector: {}
 
 # The following settings apply only to the nodes. The sections "agents", "sync" and "jobs" accept the
-# same keys for their own pods, except that Jobs have no extraArgs.
+# same keys for their own pods, except that Jobs have no extraArgs or terminationGracePeriodSeconds.
 resources:
   requests: {cpu: 500m, memory: 512Mi}
 # More options for the command, such as ["--check-allow", "10.0.0.0/8"].
 extraArgs: []
+terminationGracePeriodSeconds: 30
 extraEnv: []
 extraEnvFrom: []
 extraVolumes: []
@@ -76,9 +85,15 @@ service:
   # For clients outside Kubernetes, also set publicNames and networkPolicy.clients.
   type: ClusterIP
   annotations: {}
+  # The networks that may reach a LoadBalancer, such as [10.0.0.0/8].
+  loadBalancerSourceRanges: []
 
+# The service account of the nodes, which needs no role. Agents, syncs and Jobs always get their own
+# accounts, because those decide their permissions.
 serviceAccount:
-  # For the service account of the nodes.
+  create: true
+  # The default is the name of the nodes, or "default" if create is false.
+  name: ""
   annotations: {}
 
 networkPolicy:

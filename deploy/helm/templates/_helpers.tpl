@@ -1,5 +1,24 @@
+{{/*
+The name of the nodes, and the start of all other names. Kubernetes cannot create the pods of a
+StatefulSet whose name has more than 52 characters.
+*/}}
+{{- define "waypost.fullname" -}}
+{{- $name := .Values.nameOverride | default "" -}}
+{{- if .Values.fullnameOverride -}}
+{{ .Values.fullnameOverride }}
+{{- else if contains $name .Release.Name -}}
+{{ .Release.Name }}
+{{- else -}}
+{{ printf "%s-%s" .Release.Name $name | trunc 52 | trimAll "-" }}
+{{- end -}}
+{{- end }}
+
+{{- define "waypost.nodeAccount" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "waypost.fullname" .) "default" .Values.serviceAccount.create) }}
+{{- end }}
+
 {{- define "waypost.labels" -}}
-app.kubernetes.io/name: waypost
+app.kubernetes.io/name: {{ .Values.nameOverride | default "waypost" | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
@@ -29,7 +48,7 @@ annotations: {{ toJson . }}
 {{- end }}
 
 {{- define "waypost.host" -}}
-{{ .Release.Name }}.{{ .Release.Namespace }}.svc
+{{ include "waypost.fullname" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{/* The names under which pods reach the Service "name", separated by commas. */}}
@@ -39,13 +58,13 @@ annotations: {{ toJson . }}
 {{- end }}
 
 {{- define "waypost.memberDomain" -}}
-{{ .Release.Name }}-members.{{ .Release.Namespace }}.svc
+{{ include "waypost.fullname" . }}-members.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{/* The first three nodes, which exist at every cluster size. */}}
 {{- define "waypost.seeds" -}}
 {{- range $i := until (int (min 3 .Values.replicas)) -}}
-{{ if $i }},{{ end }}{{ $.Release.Name }}-{{ $i }}.{{ include "waypost.memberDomain" $ }}:8300
+{{ if $i }},{{ end }}{{ include "waypost.fullname" $ }}-{{ $i }}.{{ include "waypost.memberDomain" $ }}:8300
 {{- end -}}
 {{- end }}
 
@@ -61,7 +80,7 @@ annotations: {{ toJson . }}
 
 {{- define "waypost.secretVolume" -}}
 - name: secret
-  secret: {secretName: {{ .Values.existingSecret | default .Release.Name | quote }}, defaultMode: 288}
+  secret: {secretName: {{ .Values.existingSecret | default (include "waypost.fullname" .) | quote }}, defaultMode: 288}
 {{- end }}
 
 {{/* The pod of a Job that runs jobs.py with "args", as the service account "account". */}}
@@ -94,7 +113,7 @@ helm-sync-{{ if gt (len .) 22 }}{{ trunc 13 . }}-{{ sha256sum . | trunc 8 }}{{ e
       # of the API server by four hours or more. No other rule has this audience.
       - serviceAccountToken: {path: token, audience: {{ include "waypost.host" .root }}, expirationSeconds: 86400}
       - configMap:
-          name: {{ .root.Release.Name }}-logins
+          name: {{ include "waypost.fullname" .root }}-logins
           items: [{key: {{ .rule }}, path: server}]
 {{- end }}
 
@@ -146,7 +165,7 @@ A pod template with the user's settings. The arguments are:
 {{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $key (append (dig "podAntiAffinity" $key list $affinity) $term))) }}
 {{- end }}
 {{- $fields := dict "affinity" $affinity "topologySpreadConstraints" $spread "imagePullSecrets" $values.image.pullSecrets "securityContext" $settings.podSecurityContext }}
-{{- range $key, $value := merge $fields (pick $settings "priorityClassName" "tolerations" "nodeSelector" "dnsConfig") }}
+{{- range $key, $value := merge $fields (pick $settings "priorityClassName" "tolerations" "nodeSelector" "dnsConfig" "terminationGracePeriodSeconds") }}
 {{- if $value }}{{ $_ := set $spec $key $value }}{{ end }}
 {{- end -}}
 

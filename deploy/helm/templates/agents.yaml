@@ -1,5 +1,5 @@
 {{- define "waypost.agentPod" -}}
-{{- $name := printf "%s-agent" .root.Release.Name -}}
+{{- $name := printf "%s-agent" (include "waypost.fullname" .root) -}}
 serviceAccountName: {{ $name }}
 automountServiceAccountToken: false
 containers:
@@ -32,7 +32,7 @@ volumes:
 {{- if semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version }}
 {{- fail "Before Kubernetes 1.30, a pod's token does not name its machine. Upgrade Kubernetes, or disable the agents." }}
 {{- end }}
-{{- $metadata := include "waypost.metadata" (dict "root" . "name" (printf "%s-agent" .Release.Name)) }}
+{{- $metadata := include "waypost.metadata" (dict "root" . "name" (printf "%s-agent" (include "waypost.fullname" .))) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {{- $metadata | nindent 2 }}

@@ -18,7 +18,7 @@ volumes:
 # Only the installation creates the registry. If etcd later loses its data, the nodes refuse to start.
 apiVersion: batch/v1
 kind: Job
-metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-etcd-init" .Release.Name) "annotations" $hook) | nindent 2 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-etcd-init" (include "waypost.fullname" .)) "annotations" $hook) | nindent 2 }}
 spec:
   backoffLimit: 2
   template: {{- include "waypost.podTemplate" (dict "root" . "component" "etcd-init" "settings" .Values.jobs "spec" "waypost.etcdInitPod") | nindent 4 }}

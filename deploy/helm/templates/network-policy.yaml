@@ -4,7 +4,7 @@
 # restricted, because health checks connect to any registered address.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "waypost.metadata" (dict "root" . "name" .Release.Name) | nindent 2 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" (include "waypost.fullname" .)) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "waypost.labels" . | nindent 6 }}
@@ -15,7 +15,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-nodes" .Release.Name)) | nindent 2 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-nodes" (include "waypost.fullname" .))) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
@@ -35,7 +35,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-agent" .Release.Name)) | nindent 2 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" (printf "%s-agent" (include "waypost.fullname" .))) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "waypost.agentLabels" . | nindent 6 }}

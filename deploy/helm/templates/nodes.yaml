@@ -1,9 +1,10 @@
 {{- define "waypost.nodePod" -}}
 {{- with .root }}
-{{- $name := .Release.Name }}
+{{- $name := include "waypost.fullname" . }}
 {{- $etcd := .Values.etcd }}
 {{- $domain := include "waypost.memberDomain" . }}
-serviceAccountName: {{ $name }} # The nodes fetch the keys for logins with its token.
+serviceAccountName: {{ include "waypost.nodeAccount" . | quote }}
+automountServiceAccountToken: true # The nodes fetch the keys for logins with this token.
 containers:
   - name: waypost
     {{- if .Values.maintenance }}
@@ -68,10 +69,14 @@ volumes:
 {{- end }}
 {{- end }}
 
-{{- $name := .Release.Name }}
+{{- $name := include "waypost.fullname" . }}
 {{- $metadata := include "waypost.metadata" (dict "root" . "name" $name) }}
 {{- if and (not .Values.etcd.endpoints) (or (lt (int .Values.replicas) 3) (gt (int .Values.replicas) 9)) }}
 {{- fail "A cluster has 3 to 9 members. Change replicas, or set etcd.endpoints." }}
+{{- end }}
+{{- $account := include "waypost.nodeAccount" . }}
+{{- if regexMatch (printf "^%s-(agent|trust|scale-down|sync-.*)$" $name) $account }}
+{{- fail (printf "The service account %s is reserved for other pods of the chart. Change serviceAccount.name." $account) }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -89,6 +94,9 @@ kind: Service
 metadata: {{- include "waypost.metadata" (dict "root" . "name" $name "annotations" .Values.service.annotations) | nindent 2 }}
 spec:
   type: {{ .Values.service.type }}
+  {{- with .Values.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector: {{- include "waypost.nodeLabels" . | nindent 4 }}
   ports:
     - {name: native, port: 8300}
@@ -103,10 +111,14 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "waypost.nodeLabels" . | nindent 6 }}
+{{- if .Values.serviceAccount.create }}
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {{- include "waypost.metadata" (dict "root" . "name" $name "annotations" .Values.serviceAccount.annotations) | nindent 2 }}
+metadata: {{- include "waypost.metadata" (dict "root" . "name" $account "annotations" .Values.serviceAccount.annotations) | nindent 2 }}
+{{- else if .Values.serviceAccount.annotations }}
+{{- fail "The chart cannot annotate a service account that it does not create. Remove serviceAccount.annotations." }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -1,8 +1,8 @@
 {{- if not (or .Values.etcd.endpoints .Values.maintenance) }}
-{{- $name := printf "%s-scale-down" .Release.Name }}
+{{- $name := printf "%s-scale-down" (include "waypost.fullname" .) }}
 {{- $pods := list }}
 {{- range untilStep (int .Values.replicas) 9 1 }}
-{{- $pods = append $pods (printf "%s-%d" $.Release.Name .) }}
+{{- $pods = append $pods (printf "%s-%d" (include "waypost.fullname" $) .) }}
 {{- end }}
 {{- if $pods }}
 {{- $hook := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}

@@ -19,9 +19,9 @@ volumes:
 
 {{- /* Each namespace has its own sync and trust rule, so it cannot use the quota of another. */}}
 {{- range .Values.sync.namespaces }}
-{{- $name := printf "%s-sync-%s" $.Release.Name . }}
+{{- $name := printf "%s-sync-%s" (include "waypost.fullname" $) . }}
 {{- $metadata := include "waypost.metadata" (dict "root" $ "name" $name) }}
-{{- $role := printf "%s-%s-sync" $.Release.Namespace $.Release.Name }}
+{{- $role := printf "%s-%s-sync" $.Release.Namespace (include "waypost.fullname" $) }}
 {{- $roleMetadata := include "waypost.metadata" (dict "root" $ "name" $role) }}
 {{- $labels := dict "app.kubernetes.io/component" "sync" "waypost-sync" . }}
 ---

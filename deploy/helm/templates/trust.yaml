@@ -1,5 +1,5 @@
-{{- $name := printf "%s-trust" .Release.Name }}
-{{- $configMap := printf "%s-logins" .Release.Name }}
+{{- $name := printf "%s-trust" (include "waypost.fullname" .) }}
+{{- $configMap := printf "%s-logins" (include "waypost.fullname" .) }}
 {{- $metadata := include "waypost.metadata" (dict "root" . "name" $name) }}
 # The Job below fills this ConfigMap with connection strings, which contain no secret.
 apiVersion: v1
@@ -23,7 +23,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }
 {{- if not .Values.maintenance }}
-{{- $subject := printf "--subject=system:serviceaccount:%s:%s" .Release.Namespace .Release.Name }}
+{{- $subject := printf "--subject=system:serviceaccount:%s:%s" .Release.Namespace (include "waypost.fullname" .) }}
 {{- $rules := dict }}
 {{- if .Values.agents.enabled }}
 {{- $_ := set $rules "helm-agents" (list (print $subject "-agent") "--claim=/kubernetes.io/node/name={name}" "--agent={name}") }}

@@ -1,6 +1,7 @@
 """Tests for the objects that the Helm chart renders from its values."""
 
 import json
+import re
 import subprocess
 from typing import Any
 
@@ -22,8 +23,10 @@ SECTIONS = {
 COMPONENT = "app.kubernetes.io/component"
 
 
-def helm_template(values: dict[str, Any], *options: str) -> subprocess.CompletedProcess[str]:
-    command = [from_conda("helm", "kubernetes-helm"), "template", "waypost", str(CHART)]
+def helm_template(
+    values: dict[str, Any], *options: str, release: str = "waypost"
+) -> subprocess.CompletedProcess[str]:
+    command = [from_conda("helm", "kubernetes-helm"), "template", release, str(CHART)]
     command += ["--namespace=registry", "--set=image.repository=w", "--values=-", *options]
     return subprocess.run(
         command, input=json.dumps(values), capture_output=True, text=True, check=False
@@ -137,12 +140,76 @@ def test_common_settings_reach_every_object() -> None:
         ("resources.cpu=1", "cpu"),
         (r"podLabels.app\.kubernetes\.io/component=a", "component"),
         ("sync.namespaces={*}", "namespaces"),
+        (f"fullnameOverride={'a' * 53}", "fullnameOverride"),
+        ("terminationGracePeriodSeconds=0", "terminationGracePeriodSeconds"),
+        ("serviceAccount.name=waypost-agent", "reserved"),
+        ("serviceAccount.create=false,serviceAccount.annotations.a=b", "cannot annotate"),
     ],
 )
 def test_unknown_or_invalid_value_is_refused(setting: str, error: str) -> None:
     result = helm_template({}, f"--set={setting}")
 
     assert (result.returncode, error in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("engine", [{}, {"etcd": {"endpoints": ["https://etcd.invalid"]}}])
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        ({"fullnameOverride": "other"}, "other"),
+        ({"nameOverride": "other"}, "prod-other"),
+        ({"nameOverride": "prod"}, "prod"),
+    ],
+)
+def test_overridden_name_has_the_effect_of_a_release_name(
+    engine: dict[str, Any], names: dict[str, str], expected: str
+) -> None:
+    def normalized(values: dict[str, Any], release: str) -> str:
+        monitor = {"serviceMonitor": {"enabled": True, "secret": "prometheus"}}
+        result = helm_template(values | engine | ADD_ONS | monitor, release=release)
+        assert result.returncode == 0, result.stderr
+        # The labels differ, and so do the random secret and the hash in the name of a Job.
+        varying = r'io/(name|instance)"?: ?"?[\w-]+|secret: \S{88}|-trust-[0-9a-f]{8}'
+        return re.sub(varying, "", result.stdout)
+
+    assert normalized(names, "prod") == normalized({}, expected)
+
+
+def test_overridden_label_keeps_the_job_of_the_alerts() -> None:
+    objects = render({"nameOverride": "a", "serviceMonitor": {"enabled": True, "secret": "s"}})
+
+    (monitor,) = (each["spec"] for each in objects if each["kind"] == "ServiceMonitor")
+    assert monitor["selector"]["matchLabels"] == pods_of(objects)["node"]["metadata"]["labels"]
+    assert monitor["selector"]["matchLabels"]["app.kubernetes.io/name"] == "a"
+    assert monitor["endpoints"][0]["relabelings"][0]["replacement"] == "waypost"
+
+
+@pytest.mark.parametrize(
+    ("account", "name"),
+    [
+        ({"name": "own"}, "own"),
+        ({"name": "own", "create": False}, "own"),
+        ({"create": False}, "default"),
+    ],
+)
+def test_service_account_applies_only_to_the_nodes(account: dict[str, Any], name: str) -> None:
+    objects = render(ADD_ONS | {"serviceAccount": account})
+
+    used = {key: pod["spec"]["serviceAccountName"] for key, pod in pods_of(objects).items()}
+    created = {each["metadata"]["name"] for each in objects if each["kind"] == "ServiceAccount"}
+    assert [key for key in used if used[key] == name] == ["node"]
+    assert created == set(used.values()) - (set() if account.get("create", True) else {name})
+
+
+def test_source_ranges_and_grace_periods_reach_their_objects() -> None:
+    service = {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]}
+    key = "terminationGracePeriodSeconds"
+
+    objects = render({"service": service, key: 90, "agents": {"enabled": True, key: 5}})
+
+    assert sum(service.items() <= each.get("spec", {}).items() for each in objects) == 1
+    periods = {name: pod["spec"].get(key) for name, pod in pods_of(objects).items()}
+    assert periods == {"node": 90, "agent": 5, "trust": None, "scale-down": None}
 
 
 def test_agents_need_tokens_that_name_their_machine() -> None:
