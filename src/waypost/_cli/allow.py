@@ -86,7 +86,7 @@ def _refuse_lists(grants: Grants) -> None:
 
 _token_file = click.option(
     "--token-file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Use the token in FILE instead of generating one. You can create a suitable token "
     "with 'openssl rand -hex 32'.",
@@ -246,7 +246,7 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
 def _token_from(file: Path | None) -> str:
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
-    token = file.read_text().strip()
+    token = file.read_text(errors="replace").strip()
     validate_token(token)
     return token
 

@@ -19,8 +19,9 @@ import click
 from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
 from waypost._client.extras import require_server, server_problem
+from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
-from waypost.errors import WaypostError, did_you_mean
+from waypost.errors import WaypostError, did_you_mean, redacted
 
 COMMANDS: Final = {
     "serve": "waypost._cli.serve.command:serve",
@@ -207,7 +208,7 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
             error.show()
             return exits.USAGE
         where = error.ctx.command_path if error.ctx else name
-        warn(f"{sentence(error.format_message())} See '{where} --help'.")
+        warn(f"{_format_usage_error(error)} See '{where} --help'.")
         return exits.USAGE
     except WaypostError as error:
         warn(str(error))
@@ -219,9 +220,22 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
         return exits.INTERRUPTED
 
 
+def _format_usage_error(error: click.UsageError) -> str:
+    """Format a usage error, without a secret that was passed in place of its file."""
+    problem = sentence(error.format_message())
+    option = error.param if isinstance(error, click.BadParameter) else None
+    if option is None or not isinstance(option.type, click.Path):
+        return problem
+    shown = without_misplaced_secret(redacted(problem))
+    return problem if shown == problem else f"{shown} Pass the name of a file, not a secret."
+
+
 def _format_os_error(error: OSError) -> str:
     """Format an OS error, with the path and a suggested fix if they are known."""
     problem = error.strerror or str(error)
     if isinstance(error.filename, str | bytes):
-        problem = f"Cannot use {os.fsdecode(error.filename)} ({problem.lower()})."
+        path = Path(os.fsdecode(error.filename))
+        problem = f"Cannot use {without_misplaced_secret(str(path))} ({problem.lower()})."
+        if error.errno == errno.ENOENT and os.path.isdir(path.parent):  # noqa: PTH112  (never raises)
+            return f"{problem} Check the name of the file."
     return f"{sentence(problem)} {_REMEDIES.get(error.errno or 0, '')}".rstrip()

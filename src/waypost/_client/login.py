@@ -9,6 +9,7 @@ import msgspec
 
 from waypost._client.rng import random
 from waypost._protocol import wire
+from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, validate_jwt_size
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -83,4 +84,5 @@ def _read_jwt(file: Path) -> str:
             validate_jwt_size(text)  # The node would refuse the frame without naming the JWT.
             return text
         why = "not a JWT"
-    raise UnreadableJwt(f"The JWT in {file} cannot be read ({why}). Check the path after 'jwt:'.")
+    path = without_misplaced_secret(str(file))
+    raise UnreadableJwt(f"The JWT in {path} cannot be read ({why}). Check the path after 'jwt:'.")

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.credentials import is_random
+from waypost._protocol.credentials import is_random, without_misplaced_secret
 from waypost._protocol.identities import validate_token
 from waypost._protocol.static_instances import is_static
 from waypost.errors import Invalid, Unavailable, redacted
@@ -88,8 +88,8 @@ def parse_connection_string(text: str) -> ConnectionString:
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
         raise Invalid(
-            f"The file {file} cannot be read ({why}). It should contain the connection string "
-            "printed by 'waypost allow'.",
+            f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). It should "
+            "contain the connection string printed by 'waypost allow'.",
             field="address",
         ) from None
     return msgspec.structs.replace(found, file=file)
@@ -103,7 +103,9 @@ def connection_text(token: str, addresses: Iterable[object], fingerprint: str) -
 
 def without_token(text: str) -> str:
     """Return a connection string with its secrets removed, so that it is safe to display."""
-    shown = text if text.startswith("@") else text.rpartition("@")[2].partition("#")[0]
+    if text.startswith("@"):
+        return without_misplaced_secret(redacted(text))
+    shown = text.rpartition("@")[2].partition("#")[0]
     return redacted(",".join("..." if is_random(each) else each for each in shown.split(",")))
 
 

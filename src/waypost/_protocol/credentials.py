@@ -31,6 +31,8 @@ _RANDOM_CHARS: Final = 43
 _CHECKSUM_CHARS: Final = 6
 """The number of base-62 digits needed for a CRC-32."""
 _HEX: Final = re.compile(r"[0-9a-f]+")
+_BARE_HEX: Final = r"(?<![\w/\\.#-])[0-9A-Fa-f-]+(?![\w/\\-]|\.\w)"
+"""Hexadecimal digits that are neither part of a longer path nor a fingerprint after "#"."""
 
 
 def secret_text(prefix: str, random: bytes) -> str:
@@ -55,6 +57,14 @@ def is_random(text: str) -> bool:
         and len(digits) >= HEX_DIGITS_MIN
         and len(set(digits)) >= _DIFFERENT_DIGITS_MIN
     )
+
+
+def without_misplaced_secret(text: str) -> str:
+    """Hide a user-supplied secret that takes the place of a path in a message about a file.
+
+    Use this for no other text, because ids and fingerprints look like such secrets.
+    """
+    return re.sub(_BARE_HEX, lambda word: "..." if is_random(word[0]) else word[0], text)
 
 
 def _checksum(body: str) -> str:

@@ -4,16 +4,21 @@ import ast
 import logging
 import re
 import traceback
+from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
+from waypost._cli.main import run
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import warn
 from waypost._client.connect import connect_options
+from waypost._client.login import _read_jwt
 from waypost._protocol.connection_string import without_token
+from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.identities import token_of
 from waypost._protocol.wire import LoginToken
+from waypost._server.pki.cluster_secret import read_cluster_secret
 from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid, WaypostError, redacted
 
@@ -36,6 +41,7 @@ def reveals(text: str, secret: str) -> bool:
         "{}@static:a=127.0.0.1:1",
         "{}",
         "{}#" + "0" * 32,
+        "@{}",
         "127.0.0.1:1,{}",
         "@{}@" + REGISTRY,
         "http://{}@" + REGISTRY,
@@ -60,6 +66,46 @@ def test_quoted_secret_is_removed(secret: str, capsys: pytest.CaptureFixture[str
     texts += [Invalid(f"{'x ' * size}{secret} {'x' * 1000}").message for size in (0, 9000)]
 
     assert not reveals("".join(texts), secret.partition("@")[0])
+
+
+@pytest.mark.parametrize("secret", [TOKEN, OWN_TOKEN, f"{OWN_TOKEN}@{REGISTRY}"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "allow a --token-file",
+        "rotate a --token-file",
+        "agent --default-token-file",
+        "status --secret-file",
+        "serve --secret-file",
+        "serve --etcd-password-file",
+        "sync --from-token-file",
+    ],
+)
+def test_secret_in_place_of_its_file_is_not_printed(
+    command: str, secret: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.argv", ["waypost", *command.split(), secret])
+
+    assert run() == 64
+
+    error = capsys.readouterr().err
+    assert not reveals(error, secret.partition("@")[0])
+    assert "Pass the name of a file" in error
+
+
+def test_readers_of_files_do_not_reveal_a_misplaced_secret() -> None:
+    def read_for_sync(file: Path) -> None:
+        parse_location(f"consul://127.0.0.1?token-file={file}")
+
+    for read in read_cluster_secret, _read_jwt, read_for_sync:
+        with pytest.raises((WaypostError, OSError)) as refused:
+            read(Path(OWN_TOKEN))
+        assert not reveals(str(refused.value), OWN_TOKEN)
+
+
+def test_paths_and_fingerprints_are_not_mistaken_for_secrets() -> None:
+    text = f"/run/{OWN_TOKEN}, {OWN_TOKEN}/token, {OWN_TOKEN}.snap, a:1#{OWN_TOKEN[:32]} or 'cafe'."
+    assert without_misplaced_secret(text) == text
 
 
 def test_ids_are_not_mistaken_for_secrets() -> None:

@@ -14,6 +14,7 @@ from waypost._protocol.credentials import (
     is_complete,
     is_random,
     secret_text,
+    without_misplaced_secret,
 )
 from waypost._protocol.identities import INVITE_PREFIX
 from waypost.errors import Invalid
@@ -76,8 +77,9 @@ def read_cluster_secret(file: str | Path) -> ClusterSecret:
     try:
         return ClusterSecret(Path(file).read_text("ascii", "replace").strip())
     except OSError as error:
+        path = without_misplaced_secret(str(file))
         raise Invalid(
-            f"The secret file {file} cannot be read: {error.strerror}.", field="secret"
+            f"The secret file {path} cannot be read: {error.strerror}.", field="secret"
         ) from None
 
 

@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.host_port import join_host_port, parse_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._server.sync.entries import digest
@@ -79,7 +80,11 @@ class Location(msgspec.Struct, frozen=True):
         if "token-file" not in self.options:
             return ""
         file = self.options["token-file"]
-        token = Path(file).read_text(errors="replace").strip()
+        try:
+            token = Path(file).read_text(errors="replace").strip()
+        except OSError as error:
+            error.filename = without_misplaced_secret(file)
+            raise
         if not token or not token.isprintable():
             raise Invalid(
                 f"The token file {file} must contain exactly one line.", field="token-file"
