@@ -155,7 +155,8 @@ def allow(
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
 
     By default, the identity can register the service NAME and resolve all services. The token is
-    shown only once. Running the command again with the same options has no effect.
+    shown only once. Running the command again with the same options changes nothing. It exits with
+    4 if the file for --output is missing, because a generated token cannot be retrieved.
 
     Three names are special: 'anyone' applies to all clients without a token, 'local' to clients
     without a token on the node's machine, and 'dns' to DNS clients.
@@ -199,7 +200,11 @@ def allow(
 def rotate(
     name: str, old: float, token_file: Path | None, file: Path | None, token_only: bool, server: str
 ) -> int | None:
-    """Issue and print a new token for the identity NAME. Its instances stay registered."""
+    """Issue and print a new token for the identity NAME. Its instances stay registered.
+
+    If the identity has a lifetime from 'waypost allow --expires', the new token gets that lifetime
+    from now on.
+    """
     token = _token_from(token_file)
     request = AccessRequest("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
     work = _rotate(server, request, token, _Delivery(file, token_only))
@@ -254,16 +259,17 @@ def _token_from(file: Path | None) -> str:
 async def _allow(
     server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
 ) -> int:
-    if is_new:
-        known = await request_access(server, AccessRequest("list", request.name))
-        if known.identities:  # The identity already exists, so do not replace its tokens.
-            request, token = msgspec.structs.replace(request, sha256=b""), ""
-            if delivery.file is not None and not delivery.file.exists():
-                raise Rejected(
-                    "The identity already exists, and its token cannot be retrieved. Run 'waypost "
-                    f"rotate {request.name} --output {delivery.file}' for a new one."
-                )
+    known = (await request_access(server, AccessRequest("list", request.name))).identities
+    if is_new and known:  # The identity already exists, so do not replace its tokens.
+        request, token = msgspec.structs.replace(request, sha256=b""), ""
+        if delivery.file is not None and not delivery.file.exists():
+            raise Rejected(
+                "The identity already exists, and its token cannot be retrieved. Run 'waypost "
+                f"rotate {request.name} --output {delivery.file}' for a new one."
+            )
     state = await request_access(server, request)
+    if known and state.identities and state.identities[0].ends_in_ms < 0 <= known[0].ends_in_ms:
+        warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
     if token and (is_new or delivery.file or delivery.is_token_only):
         _deliver_token(request.name, token, server, state, delivery)
         return exits.OK
@@ -380,7 +386,8 @@ def _print_state(state: AccessState) -> None:
 
 
 def _row(view: IdentityView) -> list[str]:
-    ends = f"in {view.ends_in_ms / 3_600_000:.0f} h"
+    minutes = view.ends_in_ms / 60_000
+    ends = f"in {minutes:.0f} min" if minutes < 59.5 else f"in {minutes / 60:.0f} h"
     if view.ends_in_ms <= 0:
         ends = "never" if view.ends_in_ms else "expired"
     return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]

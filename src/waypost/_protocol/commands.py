@@ -449,7 +449,8 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
 class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
     """Add a token to an identity. The command returns 0.
 
-    The identity's older tokens expire after ``others_live_ms`` milliseconds.
+    The token gets the identity's lifetime. The older tokens expire after ``others_live_ms``
+    milliseconds.
     """
 
     name: str

@@ -113,8 +113,6 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The claims that a trust rule has accepted. They are checked again if the rule changes."""
     is_shared: bool = False
     """Whether several logins may have received the token, so that a logout must not end it."""
-    lifetime_ms: int = 0
-    """The lifetime that an admin has requested, which makes a repeated request recognizable."""
 
     @property
     def latest_ms(self) -> int:
@@ -134,6 +132,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The tokens that have recently expired, oldest first. They authenticate nobody."""
     is_revoked: bool = False
     """Whether a workload has lost its trust rule, and exists only until its resources are gone."""
+    lifetime_ms: int = 0
+    """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):

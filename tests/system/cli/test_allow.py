@@ -90,6 +90,18 @@ def test_expiry_of_an_existing_identity_is_set_or_refused(cli: Cli, admin: str) 
     assert cli.run("allow", "ci", "--expires", "0", server=admin).code == 64
 
 
+def test_expiry_survives_a_rotation_and_ends_with_a_warning(cli: Cli, admin: str) -> None:
+    cli.run("allow", "ci", "--expires", "10m", server=admin)
+    cli.run("rotate", "ci", server=admin)
+    assert "in 10 min" in cli.show("allow", "--list", server=admin).out
+
+    (file := cli.directory / "token").write_text(TOKEN)
+    command = "allow", "ci", "--replace", "--token-file", str(file)
+    assert "no longer expires" in cli.run(*command, server=admin).err
+    cli.run("rotate", "ci", server=admin)
+    assert cli.run("allow", "--list", server=admin).json["identities"][1]["ends_in_ms"] == -1
+
+
 def test_comma_separated_services_are_refused(cli: Cli, admin: str) -> None:
     result = cli.run("allow", "web", "--resolve", "a,b", server=admin)
 

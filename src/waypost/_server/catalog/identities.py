@@ -92,9 +92,8 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     before = table.by_name.get(name)
     credentials, expired = ((), ()) if before is None else (before.credentials, before.expired)
     is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
-    tokens = credentials or expired
-    meant = next((each for each in reversed(tokens) if command.sha256 in (b"", each.sha256)), None)
-    has_lifetime = command.lifetime_ms in (0, meant and meant.lifetime_ms)
+    lifetime_ms = command.lifetime_ms or (before.lifetime_ms if before and is_known else 0)
+    has_lifetime = before is None or lifetime_ms == before.lifetime_ms
     if before is not None and before.grants == command.grants and is_known and has_lifetime:
         return 0
     if before is not None and not command.replaces:
@@ -116,7 +115,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if not is_known:
         if refused := _duplicate_token(catalog, command.sha256, expired_of=name):
             return refused
-        credentials = (Credential(command.sha256, until_ms, lifetime_ms=command.lifetime_ms),)
+        credentials = (Credential(command.sha256, until_ms),)
         expired = ()
     elif not has_lifetime:
         if not credentials:
@@ -125,14 +124,15 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
                 f"The identity {name!r} has no valid token whose expiry could be set. Run "
                 f"'waypost rotate {name}' first.",
             )
+        meant = command.sha256 or credentials[-1].sha256
         credentials = tuple(
-            Credential(each.sha256, until_ms, lifetime_ms=command.lifetime_ms)
-            if each is meant
-            else ending_by(each, until_ms)
+            Credential(meant, until_ms) if each.sha256 == meant else ending_by(each, until_ms)
             for each in credentials
         )
         expired = tuple(ending_by(each, until_ms) for each in expired)
-    identity = Identity(name, command.grants, catalog.next_serial(), credentials, expired)
+    identity = Identity(
+        name, command.grants, catalog.next_serial(), credentials, expired, lifetime_ms=lifetime_ms
+    )
     if refused := _no_admin_left(table, name, identity):
         return refused
     table.put(identity)
@@ -158,8 +158,10 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
         )
         for tokens in (before.credentials, before.expired)
     )
-    credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256))
-    table.put(Identity(before.name, before.grants, catalog.next_serial(), credentials, expired))
+    until_ms = catalog.now_ms + before.lifetime_ms if before.lifetime_ms else 0
+    credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256, until_ms))
+    generation = catalog.next_serial()
+    table.put(replace(before, generation=generation, credentials=credentials, expired=expired))
     access_changed(catalog)
     return 0
 
@@ -233,7 +235,7 @@ def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
     limit = 1 if is_crowded else EXPIRED_MAX if left else WORKLOAD_TOKENS_MAX
     expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
     generation = catalog.next_serial() if due else identity.generation
-    return Identity(identity.name, identity.grants, generation, left, expired)
+    return replace(identity, generation=generation, credentials=left, expired=expired)
 
 
 def _retained(

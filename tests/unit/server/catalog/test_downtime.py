@@ -113,7 +113,7 @@ def test_correction_keeps_the_overlap_of_a_rotation(
 
     machine.boot()
 
-    assert machine.hours_left() == left
+    assert machine.hours_left() == left | {b"new": 238}
 
 
 def test_setting_the_clock_back_returns_no_running_time() -> None:

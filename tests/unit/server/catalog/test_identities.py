@@ -1,5 +1,7 @@
 """Tests for identities in the catalog, which checks permissions again when applying a write."""
 
+import pytest
+
 from tests.unit.server.catalog.feed import Feed, instance
 from waypost._protocol.commands import (
     IDENTITY_CHANGED,
@@ -104,6 +106,19 @@ def test_token_expires_by_the_entrys_timestamp() -> None:
 
     assert list(feed.catalog.identities.by_token_hash) == [b"a" * 32, b"n" * 32]
     assert feed.catalog.identities.next_end_ms == 0
+
+
+@pytest.mark.parametrize("later_ms", [1, 1_000, 10**12])
+def test_rotation_repeats_the_lifetime_even_after_an_expiry(later_ms: int) -> None:
+    feed = Feed()
+    feed.apply(PutIdentity("ci", Grants(), b"c" * 32, 1_000))
+    feed.apply(PutIdentity("ci", Grants(viewer=True), b"", replaces=True))
+    feed.apply(ExpireCredentials(), later_ms=later_ms)
+
+    feed.apply(AddCredential("ci", b"n" * 32, 0))
+
+    (token,) = feed.catalog.identities.by_name["ci"].credentials
+    assert token.until_ms == feed.now_ms + 1_000
 
 
 def test_oldest_token_is_dropped_at_the_limit() -> None:

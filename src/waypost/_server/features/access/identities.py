@@ -37,7 +37,7 @@ from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
-from waypost._server.registry.auth.token_expiry import tokens_left_ms
+from waypost._server.registry.auth.token_expiry import ends_in_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
@@ -99,11 +99,8 @@ class IdentityOperations:
                 )
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
-        left_ms = tokens_left_ms(node)
         views = [
-            self._view(each, 0 if each.expired and not each.credentials else left_ms.get(name, -1))
-            for name, each in sorted(known.items())
-            if request.name in ("", name)
+            self._view(each) for name, each in sorted(known.items()) if request.name in ("", name)
         ]
         return AccessState(
             table.is_enforced,
@@ -249,7 +246,8 @@ class IdentityOperations:
                 "a node's machine."
             )
 
-    def _view(self, identity: Identity, left_ms: int) -> IdentityView:
+    def _view(self, identity: Identity) -> IdentityView:
+        left_ms = ends_in_ms(self._node, identity)
         instances = self._node.catalog.owners.total_of(identity.name).instances
         return IdentityView(
             identity.name, identity.grants, len(identity.credentials), left_ms, instances

@@ -1,5 +1,6 @@
 """Convert the deadlines of tokens, which are in cluster time, to the time that is left."""
 
+from waypost._protocol.identities import WITHOUT_TOKEN, Identity
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.node import Node
 
@@ -17,6 +18,14 @@ def has_passed(node: Node, until_ms: int) -> bool:
     return until_ms <= node.writes.cluster_ms(node.clock())
 
 
+def ends_in_ms(node: Node, identity: Identity) -> int:
+    """Return the milliseconds until an identity has no valid token, or -1 if that never happens."""
+    ends_ms = [credential.until_ms for credential in identity.credentials]
+    if identity.name in WITHOUT_TOKEN or 0 in ends_ms:
+        return -1
+    return left_ms(node, max(ends_ms, default=0))
+
+
 def tokens_left_ms(node: Node) -> dict[str, int]:
     """Return the milliseconds until the last token of each identity expires.
 
@@ -25,9 +34,7 @@ def tokens_left_ms(node: Node) -> dict[str, int]:
     """
     table = node.catalog.identities
     return {
-        name: left_ms(node, max(credential.until_ms for credential in identity.credentials))
+        name: left
         for name, identity in (table.by_name.items() if table.next_end_ms else ())
-        if identity.credentials
-        and not rule_name_of(name)
-        and all(credential.until_ms for credential in identity.credentials)
+        if not rule_name_of(name) and (left := ends_in_ms(node, identity)) > 0
     }

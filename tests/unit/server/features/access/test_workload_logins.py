@@ -143,6 +143,15 @@ async def test_workload_registers_its_name_and_renews_its_token(
     assert b'"subject":"shop:orders"' in b"".join(node.node.audit_trail.lines(""))
 
 
+async def test_list_shows_when_a_login_expires(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    issued = await log_in(node, signed())
+
+    (view,) = (await administer(node, "list", issued.identity)).identities
+
+    assert 0 < view.ends_in_ms <= issued.left_ms
+
+
 async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
     await administer(node, "trust", rule=rule)
     for text in (
