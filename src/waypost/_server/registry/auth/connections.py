@@ -620,7 +620,8 @@ def _first(lines: list[str]) -> list[str]:
 
 
 def _exposure(name: str, address: str) -> str:
-    return (
-        f"A token of {name!r} was sent in plaintext by {address} and may have been intercepted. "
-        f"Replace it with 'waypost rotate {name} --old 0s'."
-    )
+    fix = f"Replace it with 'waypost rotate {name} --old 0s'."
+    if rule_name_of(name):
+        fix = f"End it with 'waypost revoke {name}', and restart the workload."
+    sent = f"A token of {name!r} was sent in plaintext by {address}"
+    return f"{sent} and may have been intercepted. {fix}"

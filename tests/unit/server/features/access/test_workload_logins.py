@@ -66,6 +66,7 @@ from waypost._server.features.access import (
 )
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.auth.connections import _exposure
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness
@@ -150,6 +151,16 @@ async def test_list_shows_when_a_login_expires(node: Server, rule: TrustRule) ->
     (view,) = (await administer(node, "list", issued.identity)).identities
 
     assert 0 < view.ends_in_ms <= issued.left_ms
+
+
+async def test_advice_about_a_token_fits_a_workload(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    issued = await log_in(node, signed())
+    await administer(node, "distrust", rule.name)
+
+    with pytest.raises(Unauthenticated, match="needs a rule"):
+        await read_status(connection_string_for(node, issued.token))
+    assert "'waypost revoke orders@prod'" in _exposure(issued.identity, "127.0.0.9")
 
 
 async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
