@@ -5,7 +5,8 @@ While no node can serve a request in time, the agent does the following:
 - A read gets the latest response for the same token, marked as stale. Reads of keys, sessions and
   events must allow stale data, because a lock holder relies on errors to learn of an outage.
   A token that is refused, but not known to be revoked, still gets its cached responses.
-- A change to this machine's services and checks is added to the journal, as in Consul.
+- A change to this machine's services and checks is added to the journal, as in Consul. So is a
+  logout.
 - Any other request fails.
 
 Requests that the cache cannot serve wait for ``HOLD_S`` first, so clients do not notice a failover

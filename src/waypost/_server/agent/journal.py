@@ -21,8 +21,9 @@ from typing import Final, Literal, get_args
 import msgspec
 
 from waypost._protocol.health_checks import abbreviated
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.wire import AgentEntries
-from waypost._server.agent.tunnels import Request
+from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.api.consul.agent import NODE_MAINTENANCE
 from waypost._server.api.consul.bodies import (
     CheckForm,
@@ -47,8 +48,11 @@ REMOVALS_BYTES_MAX: Final = 256 << 10
 _ENTRY_BYTES: Final = 512
 """The approximate memory that an entry uses in addition to its request."""
 
-Kind = Literal["service", "check", "maintenance", "status"]
-"""The kinds of requests, in the order in which they are repeated. Each needs the ones before it."""
+Kind = Literal["service", "check", "maintenance", "status", "logout"]
+"""The kinds of requests, in the order in which they are repeated. Each needs the ones before it.
+
+A logout is last, because it ends the token of the others.
+"""
 _ORDER: Final = {kind: at for at, kind in enumerate(get_args(Kind))}
 _KINDS_BY_PATH: Final[dict[str, Kind]] = {
     "service/deregister": "service",
@@ -62,11 +66,11 @@ _KINDS_BY_PATH: Final[dict[str, Kind]] = {
 
 
 class Entry(msgspec.Struct):
-    """A request that changes one service, check or maintenance flag."""
+    """A request that changes one service, check or maintenance flag, or ends a token."""
 
     kind: Kind
     id: str
-    """The id of the service or check, or "" for the maintenance flag of the whole machine."""
+    """The id of the service or check, "" for the machine's maintenance flag, or a token's hash."""
     request: Request
     is_removal: bool = False
     """True if the request deregisters its subject, or ends its maintenance."""
@@ -112,6 +116,10 @@ def entry_of(path: str, request: Request) -> Entry | None:
     Raises:
         ConsulError: The body is invalid.
     """
+    if (request.method, path) == ("POST", "/v1/acl/logout") and request.token not in ("", NO_TOKEN):
+        # Nomad never repeats a logout. The id keeps the logouts of different tokens apart.
+        subject = sha256_of(request.token).hex()[:16]
+        return Entry("logout", subject, _without_body(request), is_removal=True)
     if request.method != "PUT" or not path.startswith("/v1/agent/"):
         return None
     path = path.removeprefix("/v1/agent/")
@@ -267,6 +275,9 @@ class Journal:
     def confirm(self, entry: Entry, *, has_effect: bool = True) -> None:
         """Record that the registry has applied an entry, and drop the entries that it replaces."""
         self._set_pending(entry, False)
+        if entry.kind == "logout":
+            self.drop(entry)
+            return
         entry.confirmed, tenant = self.mark(), tenant_of(entry.account)
         if entry.kind != "status":
             self._changed[tenant], self._is_saved = entry.confirmed, False

@@ -351,6 +351,36 @@ async def test_leave_logs_in_with_a_jwt(server: LocalServer, tmp_path: Path) -> 
         assert "m1" not in server.node.catalog.nodes.entries
 
 
+async def test_logout_during_an_outage_follows_the_requests_of_its_token(
+    server: LocalServer, relay: Relay, tmp_path: Path
+) -> None:
+    (keys := tmp_path / "jwks").write_text(jwks(KEY))
+    await administer(server, "trust", rule=replace(RULE, jwks_file=str(keys)))
+    own, catalog = await allow(server, "m1", agent=("m1",)), server.node.catalog
+    async with running(through(relay, server, own)) as agent:
+        await agent.wait_for_sync()
+        login = {"BearerToken": signed()}
+        tokens = [
+            (await agent.client.post("acl/login", json=login)).json()["SecretID"] for _ in range(2)
+        ]
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        await agent.register("orders", token=tokens[0], Check={"TTL": "10m"})
+        await agent.put("agent/check/pass/service:orders", token=tokens[0])
+        for token in tokens:
+            assert (await agent.client.post("acl/logout", headers=bearer(token))).status_code == 200
+        journal = agent.agent.session._journal
+        kinds = [each.kind for each in journal.pending(b"-", lambda _: "a", ())]
+        assert kinds == ["service", "status", "logout", "logout"]
+
+        relay.switch(server.native_address)
+
+        identities = catalog.identities.by_name
+        await wait_until(lambda: not identities["orders@prod"].credentials, "the tokens have ended")
+        assert [each.health for each in catalog.records("orders")] == ["passing"]
+        assert "logout" not in {each.kind for each in journal}
+
+
 async def test_damaged_token_file_is_no_revocation(
     server: LocalServer, relay: Relay, tmp_path: Path
 ) -> None:
