@@ -1,14 +1,19 @@
 """Requests that wait for a time slice do so in the turns of their own tenant."""
 
+import asyncio
+
 import httpx2
 import pytest
 
 from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.api.nacos.logins import login_token
+from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
 
 
@@ -75,3 +80,31 @@ async def test_nacos_request_waits_in_the_turn_of_its_identity(
     peer.transport.abort()
 
     assert set(accounts) == {"web"}
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
+async def test_waiting_request_is_evicted_last_and_gets_a_response(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A proxy that gets no response stops using the node, for all of its clients."""
+    address, waiting = split_host_port(server.addresses["http"]), list[Callback]()
+    present = server.registry.connection_tracker.present
+    defer = Scheduler.defer
+
+    def hold(
+        self: Scheduler, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
+    ) -> None:
+        _ = waiting.append(callback) if account else defer(self, callback, priority)
+
+    (reader, writer), (idle, other) = [await asyncio.open_connection(*address) for _ in range(2)]
+    await wait_until(lambda: len(present) == 2, "both connections are accepted")
+    monkeypatch.setattr(Scheduler, "defer", hold)
+    writer.write(b"GET /v1/catalog/services HTTP/1.1\r\nx: %s\r\n\r\n" % (b"x" * 5_000))
+    await wait_until(lambda: waiting, "the request waits for a slice")
+
+    _, third = await asyncio.open_connection(*address)
+    assert await idle.read() == b""
+    _, fourth = await asyncio.open_connection(*address)
+    assert (await reader.read()).startswith(b"HTTP/1.1 429")
+    for each in writer, other, third, fourth:
+        each.close()

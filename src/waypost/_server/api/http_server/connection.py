@@ -295,7 +295,7 @@ class HttpConnection(asyncio.Protocol):
         if self._agent is not None and not self._requests:
             self.close()  # An agent closes its side at once.
             return
-        if self._requests:
+        if self._requests or self._unparsed:
             self._refuse_input()
         self._is_discarding = True
         self.abort()
@@ -354,6 +354,8 @@ class HttpConnection(asyncio.Protocol):
             return
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
+        if not (self._is_in_request or self._requests):
+            self._note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
 
     def _defer(self) -> None:
