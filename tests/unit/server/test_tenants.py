@@ -17,9 +17,11 @@ def test_each_tenant_leaves_as_much_as_it_takes() -> None:
 
 
 def test_more_subjects_do_not_enlarge_a_tenants_share() -> None:
-    for account in ("s{}@guest".format, lambda number: account_at(f"127.0.0.{number}")):
+    subjects = [f"s{number}@guest" for number in range(100)]
+    addresses = [account_at(f"127.0.0.{number}") for number in range(100)]
+    for accounts in (subjects, addresses):
         limit = SharedLimit(1024)
-        assert sum(fill(limit, account(number)) for number in range(100)) == 512
+        assert sum(fill(limit, account) for account in accounts) == 512
         assert fill(limit, "web") == 256
 
 
