@@ -33,7 +33,14 @@ from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups
 from waypost._server.agent.session import AgentSession
-from waypost._server.agent.tunnels import BACKGROUND, NotSent, Request, has_expired_token, is_outage
+from waypost._server.agent.tunnels import (
+    BACKGROUND,
+    NO_TOKEN,
+    NotSent,
+    Request,
+    has_expired_token,
+    is_outage,
+)
 from waypost._server.api.consul.blocking_queries import JITTER
 from waypost._server.api.consul.errors import PLAIN, UNKNOWN_ACL, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
@@ -114,6 +121,11 @@ class ConsulProxy:
         self._blocking = SharedLimit(min(BLOCKING_MAX, files))
         self._requests = SharedLimit(min(REQUESTS_MAX, files // 2))
         self._reads: set[asyncio.Task[BufferedResponse]] = set()
+
+    def account_of(self, token: str, address: str) -> str:
+        """Return the account in whose turn a request is parsed and started."""
+        sender = account_at(network_of(address))
+        return self._session.accounts.of(Request("GET", b"", token or NO_TOKEN, sender=sender))
 
     def at_once(self, request: HttpRequest) -> None:
         """Return None, because every request needs a task."""
@@ -226,6 +238,7 @@ class ConsulProxy:
         ends_s = failed_s + (query.wait_s if is_blocking else 0)
         is_stale = _allows_stale(query)
         while True:
+            await pause(Priority.INPUT)  # A failover wakes all reads together.
             sent_s, key = time.monotonic(), self._key_of(request)
             fetch = partial(self._fetch, path, request, is_stale=is_stale)
             response, failure = None, session.problem
@@ -413,6 +426,7 @@ class ConsulProxy:
             if not self._may_hold(began_s):
                 break
             await session.wait_for_change(RETRY_S)
+            await pause(Priority.INPUT)
         failure = session.problem or failure
         # A refusal that is no revocation may come from a node that lags or from an old backup.
         is_refused = session.is_revoked or isinstance(session.refusal, Invalid | Rejected)

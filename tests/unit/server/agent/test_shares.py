@@ -22,15 +22,17 @@ from waypost._protocol.health_checks import Check, is_live_agent
 from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import accounts, cache, checks, consul, dns, journal, link, session
 from waypost._server.agent.replay import LOGGED_MAX
-from waypost._server.agent.tunnels import Request
+from waypost._server.agent.tunnels import NotSent, Request
 from waypost._server.api.dns import datagrams
+from waypost._server.api.http_server.connection import HttpConnection
+from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.checks import agent_sessions
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
-from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S
+from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S, Scheduler
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, Unavailable
@@ -364,6 +366,72 @@ async def test_work_takes_the_turns_of_its_account(
         await add_checks(agent, "web", web)
         await wait_until(lambda: len(seen) > 1, "the check is probed")
         assert set(seen) == {"web"}
+
+
+def connect(sockets: contextlib.ExitStack, agent: RunningAgent, token: str, count: int) -> None:
+    """Put connections into the listen backlog, each with one blocking query."""
+    address = split_host_port(agent.agent.addresses["http"])
+    query = f"GET /v1/health/service/a?index=1 HTTP/1.1\r\nX-Consul-Token: {token}\r\n"
+    for _ in range(count):
+        client = sockets.enter_context(socket.create_connection(address))
+        client.sendall(f"{query}Host: localhost\r\n\r\n".encode())
+
+
+async def test_request_overtakes_the_connections_of_another_tenant(
+    start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def serve(_: object, request: HttpRequest) -> None:
+        steps.take()
+        tokens.append(request.headers["x-consul-token"])
+        request.respond(BufferedResponse.of())
+
+    steps, tokens = Steps(), list[str]()
+    async with start() as agent:
+        for token in web, other:
+            await agent.get("agent/self", token=token)
+        monkeypatch.setattr(consul.ConsulProxy, "serve", serve)
+        with contextlib.ExitStack() as sockets:
+            connect(sockets, agent, other, 60)
+            connect(sockets, agent, web, 1)
+            await wait_until(lambda: web in tokens, "the request is served")
+            assert tokens.index(web) < 20
+
+
+async def test_backlog_is_emptied_although_no_work_is_queued(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps, made = Steps(0), HttpConnection.connection_made
+    async with start() as agent:
+        address = split_host_port(agent.agent.addresses["http"])
+        monkeypatch.setattr(Scheduler, "has_time", lambda _: True)
+        monkeypatch.setattr(HttpConnection, "connection_made", lambda *x: steps.take() or made(*x))
+        with contextlib.ExitStack() as sockets:
+            for _ in range(60):
+                sockets.enter_context(socket.create_connection(address))
+            await steps.most_at_once(60)
+            assert len(steps.counts) < 20
+
+
+async def test_reads_are_repeated_in_slices_after_a_failover(
+    start: Start, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send(_: object, request: Request, *__: object) -> BufferedResponse:
+        if not is_back.is_set():
+            waiting.append(request)
+            await is_back.wait()
+            raise NotSent("The node is gone.")
+        steps.take()
+        return BufferedResponse.of(b"[]")
+
+    steps, is_back, waiting = Steps(), asyncio.Event(), list[Request]()
+    monkeypatch.setattr(consul, "RETRY_S", 0)
+    async with start() as agent:
+        monkeypatch.setattr(session.AgentSession, "send", send)
+        with contextlib.ExitStack() as sockets:
+            connect(sockets, agent, other, 30)
+            await wait_until(lambda: len(waiting) == 30, "all reads are in progress")
+            is_back.set()
+            assert await steps.most_at_once(30) < 10
 
 
 # DNS

@@ -115,6 +115,8 @@ class Dispatcher(Protocol):
 
     connection_tracker: ConnectionTracker
 
+    def account_of(self, token: str, address: str) -> str: ...
+
     def at_once(self, request: Request) -> AtOnce: ...
 
     async def serve(self, request: Request) -> None: ...
@@ -365,14 +367,14 @@ class HttpConnection(asyncio.Protocol):
 
     def _account(self) -> str:
         """Return the account of the next request, whoever has sent the previous one."""
-        tracker, token = self._dispatcher.connection_tracker, ""
-        if self._operator is not None or not tracker.is_enforced:
+        if self._operator is not None:
             return ""
+        token = ""
         if self._requests:
             token = sent_token(self._requests[0].headers)
         elif self._unparsed:
             token = unparsed_token(self._unparsed[0])
-        return tracker.account_of(token, self._client.address)
+        return self._dispatcher.account_of(token, self._client.address)
 
     def _priority(self) -> Priority:
         """Return the priority of the next request. Writes and probes must not wait for reads."""

@@ -63,6 +63,10 @@ class ApiDispatcher:
         """A number that changes with the mode and with any identity."""
         self.mode: AuthMode = "open"
 
+    def account_of(self, token: str, address: str) -> str:
+        """Return the account in whose turn a request is parsed and started."""
+        return self.connection_tracker.account_of(token, address)
+
     def at_once(self, request: Request) -> AtOnce:
         """Try to respond to a read from a cache. Return None if the request needs ``serve``.
 

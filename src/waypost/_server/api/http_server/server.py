@@ -45,7 +45,7 @@ _BIND_ATTEMPTS: Final = 50
 The ``suits`` callback accepts most ports, so the limit only guards against an endless loop.
 """
 _ACCEPTED_AT_ONCE: Final = 128
-"""The number of extra connections that a busy node accepts per iteration.
+"""The number of extra connections that a server accepts per iteration.
 
 This takes about 10 ms, and empties a full backlog in 32 iterations.
 """
@@ -95,12 +95,14 @@ class HttpServer:
         return address
 
     def _accepted(self, listener: socket.socket) -> HttpConnection:
-        """Create the protocol for a new connection, and accept more if the node is busy.
+        """Create the protocol for a new connection, and accept the connections behind it.
 
         libuv accepts one connection per iteration. With iterations of several milliseconds, a lease
-        renewal on a new connection could wait in the backlog until the lease has expired.
+        renewal on a new connection could wait in the backlog until the lease has expired. The
+        backlog has no turns for tenants, so it must be emptied even if the scheduler is idle: the
+        work for each accepted connection, such as an agent's handshake, slows the next iteration.
         """
-        if not self._is_accepting and scheduler().is_busy:
+        if not self._is_accepting:
             self._is_accepting = True
             scheduler().defer(partial(self._accept_backlog, listener), Priority.URGENT)
         return HttpConnection(self.connections)
