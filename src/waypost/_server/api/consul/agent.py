@@ -86,10 +86,13 @@ from waypost._server.api.consul.nomad import (
     is_nomad_of,
     is_of_job,
     job_check,
+    original_check,
+    originality,
     restoring,
 )
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -117,6 +120,7 @@ class Agent:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.node = _node_of_call(call)
+        self.is_nomad = is_nomad_of(self.node)
         self._servers = call.state.servers()
 
     @property
@@ -149,12 +153,17 @@ class Agent:
     async def records(self) -> Iterable[Record]:
         """Return the services on the node, in order of precedence."""
         found = await self._call.state.named_on(self.node)
-        return await sorted_cooperatively(found, partial(precedence, self._call.reads.catalog))
+        return await sorted_cooperatively(found, self._precedence)
+
+    def _precedence(self, record: Record) -> tuple[int, ...]:
+        catalog = self._call.reads.catalog
+        for_nomad = originality(catalog, record) if self.is_nomad else ()
+        return *for_nomad, *precedence(catalog, record)
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
         found = services_on(self._call.reads.catalog, self.node, service_id)
-        return found[0] if found else None
+        return min(found, key=self._precedence, default=None)
 
     async def find_latest(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id that the client wants to change, or None.
@@ -346,18 +355,24 @@ async def checks(call: Call) -> Response:
     """Return the node's own checks and those of its services, keyed by check id."""
     _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
-    agent, view = Agent(call), call.view()
+    agent, view, catalog = Agent(call), call.view(), call.reads.catalog
+    originals: dict[str, CheckState | None] = {}
+
+    def for_nomad(record: Record) -> list[dict[str, Any]]:
+        copied = set[str]()
+        for state in view.stored(record):
+            if (check_id := state.check.id) not in originals:
+                originals[check_id] = original_check(call.features, catalog, agent.node, check_id)
+            if (first := originals[check_id]) and (first.service, first.id) != key_of(record):
+                copied.add(check_id)
+        return [each for each in view.own_checks(record) if each["CheckID"] not in copied]
+
     own, of_node = (
-        map(view.own_checks, await agent.records()),
+        map(for_nomad if agent.is_nomad else view.own_checks, await agent.records()),
         [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]],
     )
-    found = chain(of_node, own) if call.reads.catalog.shows_checks("") else chain(own, of_node)
-    if is_nomad_of(agent.node):
-        # Nomad restarts a task whose check fails. Give a duplicate id to a passing check, so that
-        # a job cannot cause that by copying the id of another job's check.
-        shown = [each async for group in cooperatively(found) for each in group]
-        ordered = await sorted_cooperatively(shown, lambda each: each["Status"] != "passing")
-        found = chain([each] for each in ordered)
+    is_node_first = catalog.shows_checks("") and not agent.is_nomad
+    found = chain(of_node, own) if is_node_first else chain(own, of_node)
     return await _keyed_by(call, "CheckID", found, test)
 
 
@@ -412,9 +427,11 @@ async def _keyed_by(
 ) -> Response:
     """Respond with the entries that pass the test, as an object that is sorted by ``field``."""
     keyed: dict[str, msgspec.Raw] = {}
+    # Nomad would try to remove a numbered key, and fail on every synchronization.
+    put = keyed.setdefault if Agent(call).is_nomad else partial(put_by_id, keyed)
     async for group in cooperatively(groups):
         for entry in filter(test, group):
-            put_by_id(keyed, entry[field], msgspec.Raw(encode_json(entry)))
+            put(entry[field], msgspec.Raw(encode_json(entry)))
     parts = await encode_object((key, keyed[key]) for key in await sorted_cooperatively(keyed))
     return response_of(call.formatted(parts), JSON, [])
 
@@ -513,7 +530,7 @@ async def register_service(call: Call) -> BufferedResponse:
             for check_id in sorted(known.keys() - given)
         ]
     commands += displaced(call.reads.catalog, agent.node, want)
-    if is_nomad_of(agent.node) and not call.reads.catalog.shows_checks(want.service):
+    if agent.is_nomad and not call.reads.catalog.shows_checks(want.service):
         await call.make_certain()  # Another node may have accepted the removal.
     with restoring(call.features, agent.node, instance):
         await call.write(commands, may_be_gone=True)
@@ -525,7 +542,7 @@ async def deregister_service(call: Call) -> BufferedResponse:
     agent = Agent(call)
     record = await _require_record(call, is_leaving=True)
     records = [record]
-    if is_of_job(record) and is_nomad_of(agent.node):
+    if is_of_job(record) and agent.is_nomad:
         # Another job may have copied the id, and must not be removed in place of the original.
         records = services_on(call.reads.catalog, agent.node, call.rest)
     for each in records:
@@ -772,7 +789,7 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
 
     def find() -> CheckState | None:
         own = agent.find_own_check(call.rest)
-        return own or job_check(call.reads.catalog, agent.node, call.rest)
+        return own or job_check(call.features, call.reads.catalog, agent.node, call.rest)
 
     if (state := find()) is None:
         await call.make_certain()

@@ -9,6 +9,8 @@ The grant covers the services on one machine whose ids have Nomad's prefix, and 
   them again, and updates their TTL checks, with its own token. Waypost accepts such a registration
   only for a name and an id that a job has registered on that machine, and attributes it to the job.
   The id contains the allocation's id, so one job cannot obtain another's name in this way.
+- Nomad looks up services and checks by id, and removes the listed ids that it does not know.
+  Another tenant can copy an id, so Nomad sees only one entry for each id (see ``originality``).
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -19,7 +21,7 @@ from msgspec.structs import replace
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import Grants, covers
 from waypost._server.api.consul.catalog_view import may_change
-from waypost._server.api.consul.names import qualified_id, service_id_of
+from waypost._server.api.consul.names import qualified_id, service_id_of, shown_name
 from waypost._server.catalog.permissions import denied
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, using_principal
@@ -40,9 +42,43 @@ def is_of_job(record: Record) -> bool:
     return service_id_of(record.instance).startswith(_SERVICE_PREFIX)
 
 
-def job_check(catalog: CatalogReader, node: NodeName, check_id: str) -> CheckState | None:
+def originality(catalog: CatalogReader, record: Record) -> tuple[bool, bool]:
+    """Return a sort key that puts a service of Nomad or of a job before the copies of its id.
+
+    A job's service has the id ``_nomad-task-ALLOCATION-TASK-NAME-PORT``, which lacks a copy's name.
+    """
+    instance = record.instance
+    has_name = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
+    return not may_change(catalog, record), not (has_name and is_of_job(record))
+
+
+def original_check(
+    features: Features, catalog: CatalogReader, node: NodeName, check_id: str
+) -> CheckState | None:
+    """Return the check that Nomad sees among those with this id on a node's services, or None."""
+    first = features.former_owners.first_with_check(node, check_id)
+    found = [
+        (record, state)
+        for key in features.registry.node.catalog.checks.owners(node, check_id)
+        if catalog.shows(key[0]) and (record := (catalog.service(key[0]) or {}).get(key[1]))
+        for state in catalog.checks.own(key)
+        if state.check.id == check_id
+    ]
+
+    def order(pair: tuple[Record, CheckState]) -> tuple[bool, ...]:
+        # Nomad restarts a task whose check fails, so prefer a passing check if nothing else helps.
+        record, state = pair
+        is_later = (state.service, state.id) != first
+        return *originality(catalog, record), is_later, state.status != "passing"
+
+    return min(found, key=order)[1] if found else None
+
+
+def job_check(
+    features: Features, catalog: CatalogReader, node: NodeName, check_id: str
+) -> CheckState | None:
     """Return the check with this id on a node if the ``nomad`` grant covers it, or None."""
-    state = catalog.check_on(node, check_id, bool) if is_nomad_of(node) else None
+    state = original_check(features, catalog, node, check_id) if is_nomad_of(node) else None
     record = state and (catalog.service(state.service) or {}).get(state.id)
     return state if record and is_of_job(record) else None
 

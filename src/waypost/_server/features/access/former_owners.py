@@ -1,11 +1,18 @@
-"""Remember for a while who owned each instance that Nomad has removed.
+"""Remember the owners of the instances that Nomad has removed, and of the ids of its checks.
 
 Nomad may register such an instance again without its job's token (see ``api/consul/nomad.py``).
 Every node learns the owners from the log, so the two requests need not reach the same node.
+
+Any tenant can copy the id of a job's check, so the first instance to use the id stays its owner.
+The id depends on the allocation's id, so Nomad never uses it for another instance.
 """
 
+import re
+from itertools import islice
 from typing import Final
 
+from waypost._protocol.commands import PutCheck
+from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
 from waypost._server.tenants import CacheShares
@@ -15,6 +22,9 @@ OWNERS_MAX: Final = 10_000
 """The number of instances to remember, which take about 3 MB."""
 RETAINED_S: Final = 600
 """How long to remember an instance. Nomad needs milliseconds, but an outage can intervene."""
+CHECKS_MAX: Final = 20_000
+"""The number of check ids to remember, which take about 10 MB."""
+_NOMAD_CHECK: Final = re.compile(r"_nomad-check-[0-9a-f]{1,64}")
 
 
 class FormerOwners:
@@ -25,6 +35,9 @@ class FormerOwners:
         self._owners: dict[InstanceKey, tuple[str, int]] = {}
         """The owner of each instance and the time at which it is forgotten, oldest first."""
         self._shares = CacheShares[InstanceKey](OWNERS_MAX)
+        self._checks: dict[tuple[NodeName, str], tuple[InstanceKey, str]] = {}
+        """The first instance that had each check id on a machine, and that instance's owner."""
+        self._check_shares = CacheShares[tuple[NodeName, str]](CHECKS_MAX)
         node.observers.on_applied.append(self._applied)
         node.on_tick.append(self._expire)
 
@@ -32,7 +45,28 @@ class FormerOwners:
         """Return the present or former owner of an instance, or "" if neither is known."""
         return self._node.catalog.owners.owner_of(key) or self._owners.get(key, ("", 0))[0]
 
+    def first_with_check(self, machine: NodeName, check_id: str) -> InstanceKey | None:
+        """Return the first instance that had the id of a Nomad check, or None if it is unknown."""
+        return self._checks.get((machine, check_id), (None, ""))[0]
+
+    def _note_check(self, command: PutCheck) -> None:
+        catalog, key = self._node.catalog, (command.service, command.id)
+        record = (catalog.service(command.service) or {}).get(command.id)
+        if record is None or (place := (record.instance.node, command.check.id)) in self._checks:
+            return
+        # After a restart of this node, several instances may have the id, and any may be a copy.
+        if list(islice(catalog.checks.owners(*place), 2)) == [key]:
+            self._checks[place] = key, (owner := catalog.owners.owner_of(key))
+            self._check_shares.put(owner, place)
+            if len(self._checks) > CHECKS_MAX:
+                evicted = self._check_shares.next_to_evict()
+                self._check_shares.remove(self._checks.pop(evicted)[1], evicted)
+
     def _applied(self, _: Revision, applied: Applied) -> None:
+        for _actor, commands, _outcomes in applied.attributed if applied.rechecked else ():
+            for command in commands:
+                if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
+                    self._note_check(command)
         for key, owner in applied.removed_by_nomad:
             if key in self._owners:
                 self._forget(key)

@@ -148,6 +148,41 @@ async def test_copied_ids_neither_hide_nor_fail_a_job(client: Client) -> None:
     assert client.count("web") == 0
 
 
+@pytest.mark.parametrize("copy_id", [WEB, "api", "_nomad-task-2-group-api-api-http"])
+async def test_nomad_sees_and_updates_the_original_of_a_copied_id(
+    client: Client, copy_id: str
+) -> None:
+    await client.put("api", "service/register", {"Name": "api", "Address": "127.0.0.1"})
+    await client.register("web")
+    # The task restarts, and the copy is registered while the original is absent.
+    await client.put("nomad", f"service/deregister/{WEB}")
+    await client.register("api", copy_id)
+    await client.put("api", f"check/pass/{CHECK}")
+    await client.register("web")
+
+    services = await client.get("nomad", "services")
+    assert set(services) == {WEB, "api", copy_id}
+    assert services[WEB]["Service"] == "web"
+    for status in "critical", "warning":
+        ((key, check),) = (await client.get("nomad", "checks")).items()
+        assert (key, check["ServiceName"], check["Status"]) == (CHECK, "web", status)
+        assert await client.put("nomad", f"check/warn/{CHECK}") == 200
+    more = {"Name": "more", "ServiceID": WEB, "TTL": "1h"}
+    assert await client.put("nomad", "check/register", more) == 200
+    assert (await client.get("nomad", "checks"))["more"]["ServiceName"] == "web"
+
+
+async def test_forgotten_check_id_goes_to_a_passing_check(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(former_owners, "CHECKS_MAX", 0)
+    await client.register("api", "_nomad-task-2-group-api-api-http")
+    await client.register("web")
+    await client.put("web", f"check/pass/{CHECK}")
+
+    assert (await client.get("nomad", "checks"))[CHECK]["ServiceName"] == "web"
+
+
 async def test_nomad_grant_needs_a_resolve_grant(client: Client) -> None:
     with pytest.raises(Invalid, match="--resolve"):
         await allow(client.node, "blind", nomad=("m1",), resolve=())
