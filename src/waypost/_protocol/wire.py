@@ -365,6 +365,8 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The digest of the complete answer, or b"" if the reply is an error or was forwarded."""
     copy: bytes = b""
     """The complete answer, or b"" if the agent has it or no CNAME target could be resolved."""
+    owner: str = ""
+    """With a ``copy``, the identity that has registered the service, or "" if none has."""
 
 
 class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):

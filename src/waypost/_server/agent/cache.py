@@ -53,7 +53,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     owner: bytes
     """The hash of the request's token, or ``DNS_OWNER``."""
     account: str = ""
-    """The account that the entry counts toward. For DNS, it is that of the first client."""
+    """The account that the entry counts toward. For DNS, it is the service's owner if possible."""
     subject: bytes
     body: bytes
     status: int = 0
@@ -105,10 +105,10 @@ class _Saved(msgspec.Struct):
 class Cache:
     """A bounded set of entries.
 
-    A full cache first drops the abandoned entries. It then drops the least recently used entry of
-    the lowest rank in the largest account of the largest tenant, so a client that reads many names
-    displaces only its own entries. Clients without a token can share or invent addresses, so among
-    them the rank counts before the account.
+    A full cache first drops the abandoned entries, and the spare ones of clients without a token.
+    It then drops the least recently used entry of the lowest rank in the largest account of the
+    largest tenant, so a client that reads many names displaces only its own entries. Clients
+    without a token can share or invent addresses, so among them the rank counts before the account.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -184,6 +184,8 @@ class Cache:
         entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
         unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
         yield from [each.key for each in unused if not self.can_refresh(each)]
+        for account in self._anonymous_sizes[0].largest_first():
+            yield next(iter(self._groups[account, 0]))
         anonymous = chain.from_iterable(each.largest_first() for each in self._anonymous_sizes)
         for largest in self._sizes.largest_first():
             account = next(anonymous) if is_address(largest) else largest

@@ -70,6 +70,8 @@ READING_S: Final = 0.02
 The socket's queue is shared by all clients, so queries must quickly move to per-account queues.
 """
 _DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
+_REFRESHES: Final = account_at("")
+"""The account of the agent's own queries. ``SENT_MAX`` holds only if no query has a tenant."""
 _DIGEST: Final = b"digest"
 """The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
 
@@ -214,7 +216,7 @@ class DnsProxy:
         """Replace a cached answer with the current one."""
         question = read_query(entry.request)
         assert isinstance(question, Question)
-        await self._fetch(entry.request, question, entry.account, over_tcp=False, cached=None)
+        await self._fetch(entry.request, question, _REFRESHES, over_tcp=False, cached=None)
 
     async def _fetch(
         self, data: bytes, question: Question, account: str, over_tcp: bool, cached: Entry | None
@@ -263,6 +265,9 @@ class DnsProxy:
             answer = decode_copy(response.copy).answer
             entry.body, entry.is_minor = response.copy, not answer.items
             entry.counters = tuple(set(map(counter_of, answer.services)))
+            # Tenants share an address, so only the service tells whose names fill the cache.
+            if response.owner and not (entry.is_minor or entry.is_spare):
+                entry.account = response.owner
         entry.subject, entry.headers = of_copy[1], [(_DIGEST, response.digest)]
         entry.request, entry.stamp = data, stamp_of(changes, entry.counters)
         return response.reply if lookups.store(entry, lambda each: each.is_minor) else None

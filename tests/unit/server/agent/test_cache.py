@@ -63,6 +63,17 @@ def test_clients_without_a_token_cannot_displace_dns_answers(
     assert [each.subject for each in stored][:7] == names
 
 
+def test_unknown_names_do_not_displace_the_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    stored, names = Cache(None), [b"service %d" % number for number in range(7)]
+    for name in names:
+        stored.put(entry(cache.DNS_OWNER, name, account="web"))
+    for number in range(100):
+        stored.put(entry(cache.DNS_OWNER, b"%d" % number, account=account_at("::1"), is_spare=True))
+
+    assert [each.subject for each in stored][:7] == names
+
+
 def test_earlier_tokens_do_not_displace_current_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
     stored, long_ago_s = Cache(None), time.monotonic() - 2 * cache.ABANDONED_S

@@ -543,6 +543,23 @@ async def test_oversized_query_is_not_forwarded(
         assert await agent.lookup("m1.node.consul") == "SERVFAIL"
 
 
+async def test_names_of_one_tenant_do_not_displace_the_dns_answer_of_another(
+    start: Start, web: str, other: str, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
+    tags = [f"t{number}" for number in range(30)]
+    async with start() as agent:
+        await agent.register("web", token=web, Address="127.0.0.2")
+        await agent.register("other", token=other, Address="127.0.0.3", Tags=tags)
+        assert await agent.lookup("web.service.consul") == ["127.0.0.2"]
+        for tag in tags:
+            assert await agent.lookup(f"{tag}.other.service.consul") == ["127.0.0.3"]
+
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        assert await agent.lookup("web.service.consul") == ["127.0.0.2"]
+
+
 # Requests and the journal
 
 

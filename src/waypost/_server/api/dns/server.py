@@ -248,8 +248,14 @@ class DnsServer:
         targets: dict[bytes, list[bytes]] = {}
         if isinstance(about, Alias) and not (targets := await self._targets_of(about, sender)):
             return AgentReply(reply, revision, digest)
-        copy = AnswerCopy(answer, self._replies.recursion, targets)
-        return AgentReply(reply, revision, digest, msgspec.msgpack.encode(copy))
+        copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
+        return AgentReply(reply, revision, digest, copy, self._owner_of(answer.services))
+
+    def _owner_of(self, services: tuple[str, ...]) -> str:
+        """Return the owner of the first instance of these services, or "" if it has none."""
+        catalog = self._registry.node.catalog
+        keys = ((name, each) for name in services for each in catalog.service(name) or ())
+        return next(map(catalog.owners.owner_of, keys), "")
 
     async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
         """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
