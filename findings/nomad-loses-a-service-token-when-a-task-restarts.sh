@@ -14,10 +14,8 @@ set -euo pipefail
 directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 cd "$directory"
-if ! command -v nomad > /dev/null; then
-    micromamba create -qy -p ./env -c conda-forge nomad=1.11.3
-    PATH=$PWD/env/bin:$PATH
-fi
+micromamba create -qy -p ./env -c conda-forge nomad=1.11.3
+PATH=$PWD/env/bin:$PATH
 
 cat > nomad.hcl <<'HCL'
 disable_update_check = true
