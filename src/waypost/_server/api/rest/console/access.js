@@ -9,10 +9,9 @@ export const title = () => t("Tokens and audit", "令牌与审计");
 export const EVERY_MS = 60000;
 
 export async function show({ skipped }, { status }) {
-  const [{ identities }, { lines }] = await Promise.all([
-    get("identities"),
-    get("audit", { offset: skipped, limit: PAGE_SIZE + 1 }), // The extra line shows that more follow.
-  ]);
+  // Both requests need the same grant. In this order, the page always shows the error that names it.
+  const { identities } = await get("identities");
+  const { lines } = await get("audit", { offset: skipped, limit: PAGE_SIZE + 1 }); // An extra line shows that more follow.
   const [listed, pager] = paged(identities, "offset", 20);
   const identity = (each) => [
     each.name,
