@@ -364,6 +364,7 @@ async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
     return meter.longest_s, any(authorized)
 
 
+@pytest.mark.timeout(400)  # The test needs 8 s of CPU time, and makes thousands of round trips.
 @pytest.mark.parametrize(
     ("entrance", "subjects"),
     [("node", 0), ("node", SUBJECTS), ("agent", SUBJECTS), ("proxy", SUBJECTS)],
