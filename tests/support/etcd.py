@@ -143,6 +143,12 @@ def abandon_lease(node: Node) -> None:
     leases._lease = 0
 
 
+async def renews_lease(node: Node) -> bool:
+    """Return True if a node's etcd lease is valid. etcd reports an expiry only after a delay."""
+    leases = etcd_epoch(node).node_leases
+    return bool(await leases._client.keep_alive(leases._lease))
+
+
 @functools.cache
 def _version() -> str:
     return run_process(["etcd", "--version"]).out

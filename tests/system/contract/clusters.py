@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from importlib import import_module
 from itertools import starmap
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any, TypeVar
 import httpx2
 
 from tests.support import clusters
-from tests.support.etcd import EtcdServer, abandon_lease
+from tests.support.etcd import EtcdServer, abandon_lease, renews_lease
 from tests.support.native_peer import Peer
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.engines import Engine
@@ -158,6 +159,9 @@ class Cluster(clusters.Cluster):
         """Restore the quorum, start the missing nodes, and wait until all have caught up."""
         if self._etcd is not None:
             self._etcd.resume()
+            for server in self.up.values():
+                await wait_until(ignoring_errors(partial(renews_lease, server.node)))
+                await server.node.barrier()
         if down := [name for name in self.names if name not in self.up]:
             await self.launch(*down)
         await self.wait_ready()

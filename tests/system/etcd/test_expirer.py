@@ -45,6 +45,18 @@ async def test_sessions_of_a_lost_node_expire_after_a_full_lease(settings: EtcdS
         assert not b.fatal_errors
 
 
+async def test_drain_names_a_node_that_lost_its_lease(settings: EtcdSettings) -> None:
+    async with diskless(settings, "a") as a, diskless(settings, "lost") as lost:
+        async with diskless(settings, "stopped"):
+            await wait_until(lambda: a.members == ("a", "lost", "stopped"))
+        await crash(lost)
+        await wait_until(lambda: a.members == ("a",) and not a.node.peers.builds())
+
+        drained = await a.node.peers.all_seen("orders", 0, TTL_MS)
+
+    assert drained.unreached == ("lost",)
+
+
 async def test_session_that_moved_in_time_does_not_expire(settings: EtcdSettings) -> None:
     async with diskless(settings, "a") as a, diskless(settings, "b") as b:
         a.node.ticker.stop()

@@ -172,8 +172,7 @@ class Cluster:
         last until its deadline while one node is down.
         """
         connected = list(self.peers.present)
-        absent = {member.name for member in self._engine.members.values()}
-        absent -= {self._me.name, *(hello.name for hello in connected)}
+        absent = self._engine.serving - {self._me.name, *(hello.name for hello in connected)}
         relay = self._relaying_member()
         results = await asyncio.gather(
             *(

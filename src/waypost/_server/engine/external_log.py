@@ -60,6 +60,11 @@ class ExternalLog(Protocol):
         """The names of the nodes that are connected to the log."""
         ...
 
+    @property
+    def missing(self) -> frozenset[str]:
+        """The names of the nodes that recently lost the log, and may still be running."""
+        ...
+
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the current problems of the log."""
         ...

@@ -162,6 +162,12 @@ class MemberEngine:
         return self._member.status.epoch.members if external is None else external.members
 
     @property
+    def serving(self) -> set[str]:
+        """The names of the nodes that may have clients, including those that just lost the log."""
+        names = {member.name for member in self.members.values()}
+        return names if self._external is None else names | self._external.missing
+
+    @property
     def peers(self) -> dict[int, Peer]:
         """The nodes to stay connected to, by node id.
 

@@ -152,6 +152,10 @@ class EtcdEpoch:
     def running(self) -> frozenset[str]:
         return frozenset(self.node_leases.alive)
 
+    @property
+    def missing(self) -> frozenset[str]:
+        return self.node_leases.missing
+
     def _list_members(self) -> dict[int, Peer]:
         # This node stays in its own list even while it has lost its lease.
         alive = self.node_leases.alive | {self._me.node.name: self._own}

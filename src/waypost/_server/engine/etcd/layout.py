@@ -136,6 +136,8 @@ class LiveNode(msgspec.Struct, frozen=True):
     """The hash of the public key that the node presents to its peers, or b"" without a secret."""
     fingerprint: str = ""
     """The fingerprint of the secret with which the node joined, or "" without a secret."""
+    is_stopping: bool = False
+    """True if the node is about to revoke its lease. etcd reports that like an expiry."""
 
 
 class Init(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded
 from waypost._server.interop.etcd import rpc
@@ -41,6 +42,12 @@ _RETRY_S: Final = 0.5
 
 The delay is short enough to allow several retries before the lease expires.
 """
+_MISSING_NS: Final = 60_000_000_000
+"""How long a node that lost its lease may still serve clients.
+
+Its clients need a few seconds to move to another node. The time must be limited, because nothing
+removes a diskless node that has crashed.
+"""
 
 
 class NodeLeases:
@@ -67,12 +74,20 @@ class NodeLeases:
         """The nodes that hold a lease, by name."""
         self.lost_ns: dict[str, int] = {}
         """The time at which each node's liveness key disappeared from etcd, by node name."""
+        self._stopped: set[str] = set()
         self._on_change = on_change
         self.guard: Guard | None = None
         """The expirer key and its creation revision, or None if this node does not hold that key.
 
         The node that holds the key is responsible for expiring the sessions of failed nodes.
         """
+
+    @property
+    def missing(self) -> frozenset[str]:
+        """The names of the nodes that recently lost their lease without stopping."""
+        since_ns = self._clock() - _MISSING_NS
+        recent = frozenset(name for name, lost_ns in self.lost_ns.items() if lost_ns > since_ns)
+        return recent - self._stopped
 
     async def read_alive(self) -> dict[str, LiveNode]:
         """Read the live nodes from etcd. Unlike ``alive``, this works before ``start``."""
@@ -101,6 +116,7 @@ class NodeLeases:
         await asyncio.gather(*self.tasks, return_exceptions=True)
         if self._lease:
             try:
+                await self._announce(replace(self._own, is_stopping=True), self._lease)
                 await self._client.revoke(self._lease)
             except WaypostError as error:
                 log.info(
@@ -122,9 +138,12 @@ class NodeLeases:
             return
         self.guard = None
         lease = await self._client.grant(LEASE_S)
-        value = msgspec.json.encode(self._own)
-        await self._client.txn([], [rpc.put(self._keys.living(self._node), value, lease=lease)])
+        await self._announce(self._own, lease)
         self._lease = lease
+
+    async def _announce(self, own: LiveNode, lease: int) -> None:
+        value = msgspec.json.encode(own)
+        await self._client.txn([], [rpc.put(self._keys.living(self._node), value, lease=lease)])
 
     async def _follow(self) -> None:
         while True:
@@ -175,6 +194,7 @@ class NodeLeases:
     def _mark_alive(self, kv: rpc.KeyValue) -> str:
         name = self._name(kv.key)
         self.alive[name] = decoded(kv.value, LiveNode, kv.key)
+        self._stopped.discard(name)
         if self.lost_ns.pop(name, None) is not None:
             log.warning("Node %s at %s is back.", name, self.alive[name].address)
         return name
@@ -182,7 +202,11 @@ class NodeLeases:
     def _mark_lost(self, name: str) -> None:
         if (lost := self.alive.pop(name, None)) is not None:
             self.lost_ns[name] = self._clock()
-            log.warning("Node %s at %s stopped or lost its etcd lease.", name, lost.address)
+            if lost.is_stopping:
+                self._stopped.add(name)
+                log.info("Node %s at %s has stopped.", name, lost.address)
+            else:
+                log.warning("Node %s at %s has lost its etcd lease.", name, lost.address)
 
     async def _apply_for_expirer(self) -> None:
         key = self._keys.expirer
