@@ -158,7 +158,7 @@ async def test_idle_connections_of_the_largest_address_give_way(
 ) -> None:
     token, modest = await allow(server, "pay"), await connect()
     await modest.request("GET /healthz")
-    monkeypatch.setattr("waypost._server.api.http_server.connection.CONNECTIONS_MAX", 4)
+    monkeypatch.setattr("waypost._server.api.http_server.open_connections.CONNECTIONS_MAX", 4)
     flood: list[Connection] = []
     for _ in range(4):
         address = server.host_and_port("http")

@@ -1,6 +1,7 @@
 """The HTTP server that all HTTP-based APIs share.
 
-``server`` listens on the port, and ``connection`` parses each ``request`` and starts its handler at
-once, in an ``eager_task``. ``dispatcher`` authenticates the request and selects the API. ``app`` is
-the base class of the APIs.
+``server`` listens on the port, and ``open_connections`` limits the number of clients. A
+``connection`` gets each ``request`` from its ``request_parser``, and starts the handler at once, in
+an ``eager_task``. ``dispatcher`` authenticates the request and selects the API. ``app`` is the base
+class of the APIs.
 """

@@ -1,14 +1,12 @@
 """An HTTP/1.1 server connection that passes requests to a dispatcher in order.
 
-Requests are parsed by ``httptools``, which wraps llhttp, the strict parser from Node.js. The
-connection is hand-written because no ASGI server fits. Granian lowercases response header names,
-which breaks some scripts (see ``responses``). Uvicorn does not limit the size of the request
+The connection is hand-written because no ASGI server fits. Granian lowercases response header
+names, which breaks some scripts (see ``responses``). Uvicorn does not limit the size of the request
 head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
 read about 20% more expensive.
 
 Responses are sent in request order. The unread part of a request is never parsed as the next
-request. A client that stops reading only delays its own responses. Trailers are discarded, as RFC
-9110, section 6.5.1, allows.
+request. A client that stops reading only delays its own responses.
 
 A proxy or an agent may send the requests of different tenants on one connection. A connection
 therefore counts toward a principal only from a request's authentication until its response has been
@@ -17,20 +15,15 @@ sent. While it waits for its client at any other time, it is *idle*, and may be 
 
 import asyncio
 import logging
-import re
 import time
 from collections import deque
 from collections.abc import Hashable
 from functools import partial
-from typing import Final, Protocol, cast
-from urllib.parse import unquote_to_bytes
+from typing import Final, cast
 
-import httptools
-
-from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.eager_task import EagerTask
-from waypost._server.api.http_server.eviction import EvictionOrder
-from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX, RepeatedRequests
+from waypost._server.api.http_server.open_connections import FULL, HttpConnections
+from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
     ClientGone,
@@ -38,33 +31,25 @@ from waypost._server.api.http_server.request import (
     Request,
     RequestHead,
 )
+from waypost._server.api.http_server.request_parser import (
+    MalformedRequest,
+    ProxyRequest,
+    RequestParser,
+)
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.api.http_server.tokens import sent_token, unparsed_token
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
-from waypost._server.registry.auth.connections import ConnectionTracker, host_of
+from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.allowed_addresses import network_of
-from waypost._server.transport.fd_limits import Files
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
 
-CONNECTIONS_MAX: Final = 32_768
-"""The maximum number of open HTTP connections.
-
-This limit bounds memory use on systems where the open-file limit is very high. It is twice the
-connections that a tenant may have by default.
-"""
-IDLE_FILES_SHARE: Final = 4
-"""The divisor of the open-file limit that gives the maximum number of idle connections.
-
-A tenant's requests in progress may use half of the files, so some remain for the other tenants.
-"""
-FULL: Final = "This node has reached its connection limit. Try another node."
 IDLE_MS: Final = 620_000
 """How long a connection may stay idle between requests.
 
@@ -106,48 +91,6 @@ _NOT_READ: Final = (
 """Notifies an agent that its connection is closing, so it can safely retry a pending request."""
 _OUTBOX_BYTES_MAX: Final = 16 << 10
 """The size of a TLS record. A larger write is sent at once, so that flow control sees it."""
-_PERCENT: Final = ord("%")
-_UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
-
-
-class Dispatcher(Protocol):
-    """The handler of the requests to an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
-
-    connection_tracker: ConnectionTracker
-
-    def account_of(self, token: str, address: str) -> str: ...
-
-    def at_once(self, request: Request) -> AtOnce: ...
-
-    async def serve(self, request: Request) -> None: ...
-
-    def close(self) -> None: ...
-
-    def abandon(self) -> None: ...
-
-
-class HttpConnections:
-    """The open connections of one server, and the state that they share."""
-
-    def __init__(self, dispatcher: Dispatcher, files: Files) -> None:
-        self.dispatcher = dispatcher
-        self._files = files
-        dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
-        self.open: set[HttpConnection] = set()
-        self.idle = EvictionOrder[HttpConnection]()
-        """The idle connections, by network."""
-        self.repeated = RepeatedRequests()
-        self.is_closing = False
-
-    def make_room(self, network: str = "") -> bool:
-        """Return True if a client may connect. Close an idle connection if there are too many."""
-        tracker, idle = self.dispatcher.connection_tracker, self.idle
-        is_full = len(self.open) >= CONNECTIONS_MAX
-        if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
-            idle.pop(network).evict()
-        elif idle and (is_full or len(idle) >= self._files.max // IDLE_FILES_SHARE):
-            idle.pop().evict()
-        return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")
 
 
 class HttpConnection(asyncio.Protocol):
@@ -174,33 +117,22 @@ class HttpConnection(asyncio.Protocol):
         self._unparsed: deque[bytes] = deque()
         """The input that is waiting for a time slice or for earlier requests to finish."""
         self._is_deferred = self._is_processing = self._is_paused = False
-        self._parser = httptools.HttpRequestParser(self)
+        self._parser = RequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._operator, self._agent = operator, agent
         self._client: HttpClient
         self._network = ""
-        self._url = b""
-        self._headers: dict[str, str] = {}
-        self._header_count = self._header_bytes = 0
-        self._method = b""
-        """The request's original method, if the parser does not support it."""
-        self._head_bytes = 0
-        """The approximate size of the unfinished head, chunk header or trailers."""
         self._head_timer: asyncio.TimerHandle | None = None
         self._held_bytes = 0
         self._outbox = b""
         self._unread = b""
         """The body that the client has not read. The reference keeps its ``id`` unique."""
-        self._is_in_request = False
-        self._parsed_count = 0
-        """The number of requests that the parser has finished."""
         self._chunk = b""
         """The most recently received chunk, if the chunk is short and starts a new request.
 
         These bytes are the key under which the parsed request is stored in the ``RepeatedRequests``
         cache.
         """
-        self._replays = False
         self._reading: Request | None = None
         """The request whose body is still being received."""
         self._requests: deque[Request] = deque()
@@ -274,7 +206,8 @@ class HttpConnection(asyncio.Protocol):
         # Break the reference cycles, because full garbage collections are rare on a busy node.
         self._requests.clear()
         self._client.info.refuse = None
-        self._reading, self._parser = None, httptools.HttpRequestParser(None)
+        self._reading = None
+        self._parser.close()
 
     @property
     def is_stopping(self) -> bool:
@@ -356,7 +289,7 @@ class HttpConnection(asyncio.Protocol):
             return
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
-        if not (self._is_in_request or self._requests):
+        if not (self._parser.is_in_request or self._requests):
             self._note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
 
@@ -408,9 +341,11 @@ class HttpConnection(asyncio.Protocol):
             if self._linger_bytes_left < 0:
                 self.abort()
             return
-        was_in_request, parsed_count = self._is_in_request, self._parsed_count
+        parser = self._parser
         # The data of a request with an unknown method names a substitute, so bypass the cache.
-        is_between = not (was_in_request or self._requests or self._drained or self._method)
+        is_between = not (
+            parser.is_in_request or self._requests or self._drained or parser.unknown_method
+        )
         self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
         if self._chunk and (head := self._connections.repeated.get(data)) is not None:
             request = Request(self, self._client, head)
@@ -421,34 +356,32 @@ class HttpConnection(asyncio.Protocol):
                 self._count_input()
             return
         try:
-            self._parser.feed_data(data)
-        except httptools.HttpParserUpgrade as upgrade:
-            self._replay(data[upgrade.args[0] :])
+            rewritten = parser.feed(data)
+        except ProxyRequest as error:
+            self._refuse(405, str(error))
             return
-        except httptools.HttpParserError as error:
-            # The parser doesn't report the position, so only the start of the data can be retried.
-            is_at_start = not was_in_request and self._parsed_count == parsed_count
-            is_method = isinstance(error, httptools.HttpParserInvalidMethodError)
-            if is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data)):
-                self._method = found[1]
-                self._parser = httptools.HttpRequestParser(self)
-                self._parse(b"PATCH" + data[found.end(1) :])
-                return
+        except MalformedRequest as error:
             if self._requests and self._reading is None:  # The earlier requests are valid.
                 self._requests[-1].keeps = False
             else:
-                self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
+                self._refuse(400, str(error))
+        else:
+            if rewritten is not None:
+                self._parse(rewritten)
+                return
         if self._reading is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
-        if self._is_in_request and not self._is_discarding:
+        if self._parser.is_in_request and not self._is_discarding:
             self._check_head(len(data))
-        if self._is_in_request or self._requests or self._held_bytes:
+        if self._parser.is_in_request or self._requests or self._held_bytes:
             self._count_input()
 
     def _check_head(self, received: int) -> None:
         """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
-        self._head_bytes += received
-        if self._head_bytes > _UNFINISHED_HEAD_BYTES_MAX or self._header_count > HEADER_FIELDS_MAX:
+        parser = self._parser
+        parser.unfinished_bytes += received
+        is_too_long = parser.unfinished_bytes > _UNFINISHED_HEAD_BYTES_MAX
+        if is_too_long or parser.header_count > HEADER_FIELDS_MAX:
             self._refuse(
                 431,
                 f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
@@ -470,7 +403,9 @@ class HttpConnection(asyncio.Protocol):
 
     def _count_input(self) -> None:
         """Count the requests that are unfinished or waiting toward the client's limit."""
-        size = self._head_bytes + HEADER_BYTES * self._header_count if self._head_timer else 0
+        size = 0
+        if self._head_timer is not None:
+            size = self._parser.unfinished_bytes + HEADER_BYTES * self._parser.header_count
         if self._requests:
             first = self._requests[0]
             size += max(first.held_bytes - _FREE_BYTES, 0)
@@ -499,88 +434,25 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(429, why)
         return self._is_discarding
 
-    def on_message_begin(self) -> None:
-        self._is_in_request, self._head_bytes = True, 0
-
-    def on_url(self, url: bytes) -> None:
-        self._url += url
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if self._reading is None:  # The parser also reports trailers through this callback.
-            self._header_count += 1
-            self._header_bytes += len(name) + len(value)
-            key, text = name.decode().lower(), value.rstrip(b" \t").decode("latin-1")
-            if self._headers.setdefault(key, text) != text:  # RFC 9110, section 5.3
-                self._headers[key] += f"; {text}" if key == "cookie" else f", {text}"
-
-    def on_headers_complete(self) -> None:
-        self._head_bytes = 0
+    def head_received(self, head: RequestHead) -> None:
         if self._head_timer is not None:
             self._stop_head_timer()
-        if self._parser.should_upgrade():
-            self._replays = True
-            return
-        head = self._head()
         self._reading = Request(self, self._client, head)
         self._requests.append(self._reading)
         if self._chunk and not head.has_body:
             self._connections.repeated.keep(self._chunk, head)
 
-    def on_body(self, body: bytes) -> None:
+    def body_received(self, body: bytes) -> None:
         if self._reading is not None:
-            self._head_bytes = 0
             self._reading.feed(body)
 
-    def on_message_complete(self) -> None:
-        if self._reading is not None:
+    def message_ended(self) -> None:
+        if self._reading is None:  # The head offers an upgrade, and will be parsed again.
+            self._stop_head_timer()
+        else:
             self._reading.complete()
-        self._reading, self._is_in_request = None, False
-        self._parsed_count += 1
+            self._reading = None
         self._process_pending()
-
-    def _forget_head(self) -> None:
-        self._url, self._headers = b"", {}
-        self._header_count = self._header_bytes = 0
-
-    def _replay(self, rest: bytes) -> None:
-        """Parse a request again without its ``Upgrade`` header.
-
-        Java's HTTP client offers an upgrade to HTTP/2 in its first requests. The parser skips the
-        body of any upgrade request, so the body would otherwise be lost.
-        """
-        if not self._replays or self._parser.get_method() == b"CONNECT":
-            self._refuse(405, "This server is not a proxy.")
-            return
-        self._replays = False
-        target = self._parser.get_method() + b" " + self._url
-        head = [target + b" HTTP/" + self._parser.get_http_version().encode()]
-        del self._headers["upgrade"]
-        head += [f"{name}: {value}".encode("latin-1") for name, value in self._headers.items()]
-        self._forget_head()
-        self._parser = httptools.HttpRequestParser(self)
-        self._parse(b"\r\n".join(head) + b"\r\n\r\n" + rest)
-
-    def _head(self) -> RequestHead:
-        url, headers, parser = self._url, self._headers, self._parser
-        if not url.startswith(b"/") and url != b"*":
-            url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
-        raw_path, _, query = url.partition(b"?")
-        method, self._method = self._method or parser.get_method(), b""
-        decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
-        head = RequestHead(
-            method.decode(),
-            decoded.decode("utf-8", "replace"),
-            raw_path,
-            query,
-            headers,
-            self._header_count,
-            self._header_bytes,
-            headers.get("content-length", "0") != "0" or "transfer-encoding" in headers,
-            parser.get_http_version(),
-            parser.should_keep_alive(),
-        )
-        self._forget_head()
-        return head
 
     def _process_pending(self) -> None:
         """Handle pending requests in order until a request cannot finish immediately.
@@ -794,10 +666,10 @@ class HttpConnection(asyncio.Protocol):
         """
         assert self._transport is not None
         self.flush()
-        is_whole = not (self._is_in_request or is_sending)
+        is_whole = not (self._parser.is_in_request or is_sending)
         self._is_discarding = True
         self._note_activity()
-        self._forget_head()
+        self._parser.forget_head()
         self._stop_head_timer()
         for request in self._requests:
             request.leave()

@@ -7,12 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from waypost._server.api.http_server.connection import (
-    FULL,
-    Dispatcher,
-    HttpConnection,
-    HttpConnections,
-)
+from waypost._server.api.http_server.connection import HttpConnection
+from waypost._server.api.http_server.open_connections import FULL, Dispatcher, HttpConnections
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.runtime.scheduler import Priority, scheduler

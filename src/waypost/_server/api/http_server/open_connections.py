@@ -1,0 +1,73 @@
+"""The open connections of one HTTP server, and the limits on their number."""
+
+from typing import Final, Protocol
+
+from waypost._server.api.http_server.app import AtOnce
+from waypost._server.api.http_server.eviction import EvictionOrder
+from waypost._server.api.http_server.repeated import RepeatedRequests
+from waypost._server.api.http_server.request import Request
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.transport.fd_limits import Files
+
+CONNECTIONS_MAX: Final = 32_768
+"""The maximum number of open HTTP connections.
+
+This limit bounds memory use on systems where the open-file limit is very high. It is twice the
+connections that a tenant may have by default.
+"""
+IDLE_FILES_SHARE: Final = 4
+"""The divisor of the open-file limit that gives the maximum number of idle connections.
+
+A tenant's requests in progress may use half of the files, so some remain for the other tenants.
+"""
+FULL: Final = "This node has reached its connection limit. Try another node."
+
+
+class Dispatcher(Protocol):
+    """The handler of the requests to an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
+
+    connection_tracker: ConnectionTracker
+
+    def account_of(self, token: str, address: str) -> str: ...
+
+    def at_once(self, request: Request) -> AtOnce: ...
+
+    async def serve(self, request: Request) -> None: ...
+
+    def close(self) -> None: ...
+
+    def abandon(self) -> None: ...
+
+
+class Closable(Protocol):
+    """The methods of ``HttpConnection`` that close it."""
+
+    def close(self) -> None: ...
+
+    def evict(self) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+class HttpConnections:
+    """The open connections of one server, and the state that they share."""
+
+    def __init__(self, dispatcher: Dispatcher, files: Files) -> None:
+        self.dispatcher = dispatcher
+        self._files = files
+        dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
+        self.open: set[Closable] = set()
+        self.idle = EvictionOrder[Closable]()
+        """The idle connections, by network."""
+        self.repeated = RepeatedRequests()
+        self.is_closing = False
+
+    def make_room(self, network: str = "") -> bool:
+        """Return True if a client may connect. Close an idle connection if there are too many."""
+        tracker, idle = self.dispatcher.connection_tracker, self.idle
+        is_full = len(self.open) >= CONNECTIONS_MAX
+        if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
+            idle.pop(network).evict()
+        elif idle and (is_full or len(idle) >= self._files.max // IDLE_FILES_SHARE):
+            idle.pop().evict()
+        return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")
