@@ -12,7 +12,7 @@ from waypost._server import app
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.engine.member_engine import RECOVERING
 from waypost._server.registry import cluster_version
-from waypost._server.registry.auth import connections
+from waypost._server.registry.auth import access_warnings
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost.model import Instance
 
@@ -63,7 +63,7 @@ async def test_lagging_member_reports_no_catalog_problems(
         kinds = {"ServiceDown", "CredentialEnding", "UpgradeUnfinished"}
         monkeypatch.setattr(cluster_version, "NEWEST", NEWEST + 1)
         monkeypatch.setattr(registry.cluster_version, "_outdated", list)
-        monkeypatch.setattr(connections, "tokens_left_ms", lambda node: {"ci": 1})
+        monkeypatch.setattr(access_warnings, "tokens_left_ms", lambda node: {"ci": 1})
         await wait_until(
             lambda: kinds <= {each.kind for each in node.problems.current()},
             "the node reports the problems",

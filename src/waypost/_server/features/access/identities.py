@@ -218,7 +218,7 @@ class IdentityOperations:
 
     async def _refuse_lockout(self, insecure_reason: str) -> None:
         """Raise ``Rejected`` if any node has clients that lack a token or TLS for this reason."""
-        clients = self._registry.connection_tracker.unsecured(insecure_reason)
+        clients = self._registry.connection_tracker.warnings.unsecured(insecure_reason)
         for response in await self._unsecured.call_all(insecure_reason.encode()):
             clients += _decode_texts(response)
         if clients:
@@ -228,7 +228,9 @@ class IdentityOperations:
             )
 
     async def _list_unsecured(self, insecure_reason: bytes) -> bytes:
-        return encode(self._registry.connection_tracker.unsecured(insecure_reason.decode()))
+        return encode(
+            self._registry.connection_tracker.warnings.unsecured(insecure_reason.decode())
+        )
 
     async def _commit(self, *commands: Command) -> int:
         done = await self._registry.write(list(commands))

@@ -136,7 +136,7 @@ class NodeRegistry:
             self.metrics.add(sites.metrics)
         node.problems.add(self.cluster_version.problems)
         node.problems.add(self.rollback.problems)
-        node.problems.add(self.connection_tracker.problems, is_private=True)
+        node.problems.add(self.connection_tracker.warnings.problems, is_private=True)
         node.on_tick.append(lambda: self.connection_tracker.tick(node.clock()))
 
     def view(self, principal: Principal | None) -> ReadView:

@@ -66,7 +66,7 @@ from waypost._server.features.access import (
 )
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.registry.auth.connections import _exposure
+from waypost._server.registry.auth.access_warnings import _exposure
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.sessions import liveness

@@ -1,0 +1,230 @@
+"""Count the files and the memory that client connections hold, toward the accounts in ``limits``.
+
+Every client begins without a token, so when that tenant is full, the network that holds the most
+loses a connection to a newcomer. ``connections`` decides which account a connection counts toward.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable
+from typing import Final, cast
+
+from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Ledger, Limits, Usage
+from waypost._server.registry.auth.unread import UnreadResponses
+from waypost._server.tenants import account_at, is_address, tenant_of
+from waypost._server.transport.fd_limits import Files
+from waypost.errors import Overloaded
+
+_CONNECTIONS: Final = "connections"
+_PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
+"""The resources of a connection of which each tenant has the whole limit."""
+_WITHOUT_TOKEN: Final = tenant_of(account_at(""))
+
+
+class Holder(ABC):
+    """The resources that one connection holds."""
+
+    __slots__ = (
+        "_has_left",
+        "_held",
+        "_holdings",
+        "_unread",
+        "_usage",
+        "protocol",
+        "refuse",
+        "transport",
+    )
+
+    def __init__(self, holdings: "Holdings", protocol: str) -> None:
+        self._holdings = holdings
+        self._has_left = False
+        self._usage: Usage | None = None
+        self._held: dict[str, tuple[Usage, int]] = {}
+        """The bytes that this connection holds for each purpose, and the usage that counts them."""
+        self._unread: Usage | None = None
+        self.protocol = protocol
+        self.transport: asyncio.BaseTransport | None = None
+        self.refuse: Callable[[], bool] | None = None
+        """A function that refuses the current request and closes, or returns False if it cannot."""
+
+    @property
+    @abstractmethod
+    def usage(self) -> Usage | None:
+        """The counters that this client's memory counts toward, or None if it has no limits."""
+
+    def _count_for(self, usage: Usage | None) -> None:
+        if usage is self._usage or (usage is not None and self._has_left):
+            return
+        limits = self._holdings.connection_limits(self.protocol)
+        if usage is not None:
+            for taken, (what, limit) in enumerate(limits):
+                try:
+                    self._take(usage, what, limit, 1)
+                except Overloaded:
+                    for each, _ in limits[:taken]:
+                        self._give_back(usage, each, 1)
+                    raise
+        if self._usage is not None:
+            for what, _ in limits:
+                self._give_back(self._usage, what, 1)
+        self._usage = usage
+
+    def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
+        """Reserve connections or bytes, if necessary by closing others without a token."""
+        while True:
+            try:
+                usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
+                break
+            except Overloaded:
+                if not self._holdings.displace(self, usage.account, what, count):
+                    raise
+        if is_address(usage.account):
+            self._holdings.displaceable.setdefault((usage.account, what), {})[self] = None
+
+    def _give_back(self, usage: Usage, what: str, count: int) -> None:
+        """Release all that this connection holds of a resource."""
+        usage.give_back(what, count)
+        if holders := self._holdings.displaceable.get((usage.account, what)):
+            del holders[self]
+            if not holders:
+                del self._holdings.displaceable[usage.account, what]
+
+    def _move_held(self, usage: Usage | None) -> None:
+        """Count the held bytes toward another usage, because the client has authenticated."""
+        for what, (before, size) in list(self._held.items()):
+            if usage is None:
+                del self._held[what]
+            elif usage is before:
+                continue
+            else:
+                self._take(usage, what, usage.bytes_max(what), size)
+                self._held[what] = usage, size
+            self._give_back(before, what, size)
+
+    def hold(self, what: str, size: int) -> None:
+        """Set the number of bytes that this connection holds for ``UNFINISHED`` or ``WATCHED``.
+
+        Raises:
+            Overloaded: The identity or network would exceed its limit. The size is unchanged.
+        """
+        if size or what in self._held:
+            self.hold_more(what, size - self._held.get(what, (None, 0))[1])
+
+    def hold_more(self, what: str, size: int) -> None:
+        """Add to the size in ``hold``, or subtract from it if ``size`` is negative."""
+        usage, before = self._held.get(what) or (self.usage if size > 0 else None, 0)
+        if usage is None or not size or self._has_left:
+            return
+        if before + size > 0:
+            self._take(usage, what, usage.bytes_max(what), size)
+            self._held[what] = usage, before + size
+        else:
+            self._give_back(usage, what, before)
+            del self._held[what]
+
+    def hold_watch(self, usage: Usage | None, size: int) -> None:
+        """Count a watch of ``size`` bytes, or raise ``Overloaded``.
+
+        ``usage`` belongs to the principal that opens the watch, if there is one.
+        """
+        self.hold_more(WATCHED, size)
+        try:
+            if usage is not None:
+                usage.take("watches", usage.limits.watches)
+        except Overloaded:
+            self.hold_more(WATCHED, -size)
+            raise
+
+    def release_watch(self, usage: Usage | None, size: int) -> None:
+        """Undo ``hold_watch``."""
+        self.hold_more(WATCHED, -size)
+        if usage is not None:
+            usage.give_back("watches")
+
+    def note_unread(self, size: int, response: Hashable = None) -> None:
+        """Record the size of the data that the client has not read yet, or 0 if it has caught up.
+
+        The connection is aborted if its tenant has too much unread data. ``response`` is a key
+        for data that is shared with other connections.
+        """
+        transport = cast("asyncio.WriteTransport", self.transport)
+        if not size:
+            if self._unread is not None:
+                self._unread.unread.remove(transport)
+                self._unread = None
+        elif not transport.is_closing() and (usage := self._unread or self.usage) is not None:
+            self._unread = usage
+            self._holdings.with_unread.add(usage.unread)
+            key = self if response is None else response
+            usage.unread.add(transport, usage.account, key, size, self._holdings.clock())
+
+    def give_way(self) -> bool:
+        """Close the connection and release its resources. Return False if that is not possible."""
+        if self.transport is None or (self.refuse is not None and not self.refuse()):
+            return False
+        if self.refuse is None:
+            cast("asyncio.WriteTransport", self.transport).abort()
+        self.leave()
+        return True
+
+    def leave(self) -> None:
+        """Release all resources. Call this method after the connection has closed."""
+        self._count_for(None)
+        self.note_unread(0)
+        while self._held:
+            what, (usage, size) = self._held.popitem()
+            self._give_back(usage, what, size)
+        self._has_left = True
+
+
+class Holdings:
+    """The resources that all connections of one node or agent hold."""
+
+    def __init__(self, limits: Limits, files: Files, clock: Callable[[], int]) -> None:
+        self.limits = limits
+        self.files = files
+        self.clock = clock
+        self.with_unread: set[UnreadResponses] = set()
+        """The responses of the tenants that have had unread ones since the last tick."""
+        self.capacities: dict[str, int] = {}
+        """The maximum number of connections of each protocol that has such a limit."""
+        self.displaceable: dict[tuple[str, str], dict[Holder, None]] = {}
+        """The connections without a token that hold each resource, by account and resource."""
+        self._ledger = Ledger(clock)
+
+    def tick(self, now_ns: int) -> None:
+        """Close the stalled connections of the clients that have too much unread data."""
+        for unread in list(self.with_unread):
+            unread.close_stalled(now_ns)
+            if not unread.total:
+                self.with_unread.remove(unread)
+
+    def connection_limits(self, protocol: str) -> list[tuple[str, int]]:
+        """Return the resources of which a connection takes one unit, with their limits."""
+        limits = [(_CONNECTIONS, self.limits.connections), (FILES, self.files.for_clients)]
+        if protocol in self.capacities:
+            limits.append((f"{protocol} connections", self.capacities[protocol]))
+        return limits
+
+    def displace(self, client: Holder, account: str, what: str, count: int) -> bool:
+        """Close an older connection without a token, and return True if there was one.
+
+        It belongs to an address that holds far more than ``account``. An HTTP request may also
+        displace the unfinished requests of its own address, which any tenant may share through a
+        proxy or an agent.
+        """
+        resource, accounts = self._ledger.resources[what], list[str]()
+        if tenant_of(account) == _WITHOUT_TOKEN and resource.held_by_tenant(_WITHOUT_TOKEN):
+            largest = resource.largest(_WITHOUT_TOKEN)
+            # The factor keeps two busy addresses from closing each other's connections in turn.
+            if resource.held(largest) >= 2 * (resource.held(account) + count):
+                accounts.append(largest)
+        if what == UNFINISHED and client.refuse is not None:
+            accounts.append(account)
+        for each in accounts:
+            for older in self.displaceable.get((each, what), ()):
+                if older is client:
+                    break
+                if older.give_way():
+                    return True
+        return False
