@@ -6,6 +6,7 @@ adds the parts that need a process on the machine:
 - ``session`` connects to the cluster and proves that the machine is alive.
 - ``checks`` probes the machine's services.
 - ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
+  ``consul_reads`` handles Consul's reads, and ``forwarding`` has the rules that writes share.
 - ``clients`` decides which clients may send tokens or use the default token.
 - ``lookups`` decides when the cache responds, and keeps it current.
 - ``tunnels`` carries HTTP requests over the native port.

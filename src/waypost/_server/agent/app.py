@@ -17,8 +17,10 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import validate_token
 from waypost._server.agent.cache import DNS_OWNER, Cache, Entry
 from waypost._server.agent.clients import ClientPolicy
-from waypost._server.agent.consul import HOLD_S, ConsulProxy
+from waypost._server.agent.consul import ConsulProxy
+from waypost._server.agent.consul_reads import ConsulReads
 from waypost._server.agent.dns import DnsProxy
+from waypost._server.agent.forwarding import HOLD_S
 from waypost._server.agent.journal import Journal
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
@@ -95,7 +97,8 @@ class Agent:
             default_token_from=config.default_token_from,
             tokens_from=config.tokens_from,
         )
-        self._consul = ConsulProxy(self.session, self._journal, lookups, self._tracker, clients)
+        self._reads = ConsulReads(self.session, lookups)
+        self._consul = ConsulProxy(self.session, self._journal, self._reads, self._tracker, clients)
         self._http = HttpServer(self._consul, files, config.host, config.http_port)
         self._dns = DnsProxy(self.session, lookups, self._tracker)
         self._tasks: list[asyncio.Task[None]] = []
@@ -154,7 +157,7 @@ class Agent:
                 )
 
     async def _refresh_entry(self, entry: Entry) -> None:
-        await (self._dns if entry.owner == DNS_OWNER else self._consul).refresh(entry)
+        await (self._dns if entry.owner == DNS_OWNER else self._reads).refresh(entry)
 
     async def _refresh(self) -> None:
         while True:

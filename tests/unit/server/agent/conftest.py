@@ -7,7 +7,7 @@ from tests.support.node_fixtures import server  # noqa: F401
 from tests.support.nodes import LocalServer
 from tests.support.sites import network  # noqa: F401
 from tests.support.tcp import Relay, relay_to
-from waypost._server.agent import consul, lookups, replay, session
+from waypost._server.agent import consul, forwarding, lookups, replay, session
 
 
 @pytest.fixture
@@ -35,4 +35,4 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def no_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     """Respond immediately during an outage, instead of waiting for a failover."""
-    monkeypatch.setattr(consul, "HOLD_S", 0)
+    monkeypatch.setattr(forwarding, "HOLD_S", 0)

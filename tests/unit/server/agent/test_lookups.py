@@ -22,7 +22,7 @@ from tests.unit.server.agent.test_cache import fill_disk
 from waypost._client.failover import search_wait_ms
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.host_port import split_host_port
-from waypost._server.agent import app, consul, lookups
+from waypost._server.agent import app, consul_reads, lookups
 from waypost._server.agent.cache import DNS_OWNER, FILE
 from waypost._server.api.consul.call import Call
 from waypost._server.api.dns.forwarder import Forwarder
@@ -77,7 +77,7 @@ async def test_hung_node_delays_no_cached_lookup(
     relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 0.01)
-    monkeypatch.setattr(consul, "STALE_AFTER_S", 0.01)
+    monkeypatch.setattr(consul_reads, "STALE_AFTER_S", 0.01)
     index = int((await agent.get(PATH)).headers["x-consul-index"])
     relay.is_flowing.clear()
 

@@ -20,7 +20,18 @@ from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.health_checks import Check, is_live_agent
 from waypost._protocol.host_port import split_host_port
-from waypost._server.agent import accounts, cache, checks, consul, dns, journal, link, session
+from waypost._server.agent import (
+    accounts,
+    cache,
+    checks,
+    consul,
+    consul_reads,
+    dns,
+    forwarding,
+    journal,
+    link,
+    session,
+)
 from waypost._server.agent.replay import LOGGED_MAX
 from waypost._server.agent.tunnels import NotSent, Request
 from waypost._server.api.dns import datagrams
@@ -424,7 +435,7 @@ async def test_reads_are_repeated_in_slices_after_a_failover(
         return BufferedResponse.of(b"[]")
 
     steps, is_back, waiting = Steps(), asyncio.Event(), list[Request]()
-    monkeypatch.setattr(consul, "RETRY_S", 0)
+    monkeypatch.setattr(forwarding, "RETRY_S", 0)
     async with start() as agent:
         monkeypatch.setattr(session.AgentSession, "send", send)
         with contextlib.ExitStack() as sockets:
@@ -569,7 +580,7 @@ async def test_failed_refresh_does_not_stop_the_agent(
     async def fail(*_: object) -> None:
         raise ValueError
 
-    monkeypatch.setattr(consul.ConsulProxy, "refresh", fail)
+    monkeypatch.setattr(consul_reads.ConsulReads, "refresh", fail)
     async with start() as agent:
         await agent.get("health/service/web", token=web)
         await agent.register("web", token=web)
