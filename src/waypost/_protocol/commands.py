@@ -516,6 +516,8 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     address: str
     claims: Claims = {}
     is_shared: bool = True
+    precedents: tuple[str, ...] = ()
+    """The new entries for ``TrustRule.precedents``."""
 
 
 class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):

@@ -6,6 +6,7 @@ one name share that identity.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -26,6 +27,8 @@ from waypost.model._limits import NODE_CHARS_MAX
 
 RULES_MAX: Final = 64
 """The maximum number of trust rules. Each login compares its JWT with all of them."""
+PRECEDENTS_MAX: Final = 2 * RULES_MAX
+"""The number of precedents that a rule retains, which covers two keys against all other rules."""
 CLAIMS_MAX: Final = 8
 """The maximum number of claims that a rule requires, which bounds the work for a login."""
 JWT_CHARS_MAX: Final = 4_000
@@ -91,6 +94,10 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How long a JWT is accepted before and after its period of validity."""
     serial: int = 0
     """A number that changes with the rule and on a revocation, so that logins get new tokens."""
+    since: int = 0
+    """The serial with which the rule was added or last widened. The oldest rule gets a login."""
+    precedents: tuple[str, ...] = ()
+    """A digest for each older rule and each key of this rule that the older one did not have."""
 
     @property
     def globs(self) -> tuple[tuple[str, str], ...]:
@@ -98,9 +105,19 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (("sub", self.claims),) if isinstance(self.claims, str) else self.claims
 
     @property
+    def key_source(self) -> tuple[str, ...]:
+        """The fields that select the rule's keys."""
+        return self.issuer, self.jwks_file, self.jwks_url, self.ca_file, self.token_file
+
+    @property
+    def as_issued(self) -> "TrustRule":
+        """The rule without the state that logins change, on which no token may depend."""
+        return msgspec.structs.replace(self, precedents=())
+
+    @property
     def as_added(self) -> "TrustRule":
         """The rule without the state that the catalog adds."""
-        return msgspec.structs.replace(self, serial=0)
+        return msgspec.structs.replace(self, serial=0, since=0, precedents=())
 
 
 class Match(NamedTuple):
@@ -143,6 +160,19 @@ def can_have_name(rule: TrustRule, name: str) -> bool:
     if any(NAME in glob for _, glob in rule.globs):
         return bool(re.fullmatch(_name_pattern(rule), name))
     return name == rule.name
+
+
+def oldest_first(rules: Iterable[TrustRule]) -> list[TrustRule]:
+    """Return rules in the order of their right to a login that several of them accept."""
+    return sorted(rules, key=lambda rule: rule.since)
+
+
+def may_widen(before: TrustRule, rule: TrustRule) -> bool:
+    """Return True if a changed rule may match a JWT that it did not match before."""
+    return not set(before.globs) <= set(rule.globs) or (
+        (before.key_source, before.audience, _name_pattern(before))
+        != (rule.key_source, rule.audience, _name_pattern(rule))
+    )
 
 
 def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:

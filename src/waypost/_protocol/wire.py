@@ -906,7 +906,7 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     addresses: tuple[str, ...] = ()
     """The addresses at which other machines can reach the nodes."""
     rules: list[TrustRule] = []
-    """The trust rules, sorted by name."""
+    """The trust rules, oldest first."""
     keys_failure: str = ""
     """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
     ended: Ended = Ended()

@@ -43,7 +43,7 @@ from waypost._protocol.identities import (
     Credential,
     Identity,
 )
-from waypost._protocol.trust_rules import rule_name_of
+from waypost._protocol.trust_rules import PRECEDENTS_MAX, rule_name_of
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
@@ -249,7 +249,8 @@ def _retained(
 
 def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     table, name = catalog.identities, command.name
-    if table.rules.get(command.rule.name) != command.rule:
+    rule = table.rules.get(command.rule.name)
+    if rule is None or rule.as_issued != command.rule:
         return Refused(Unavailable.code, "The trust rule changed during the login. Try again.")
     if name in table.revoked:
         return Refused(Unavailable.code, "The identity is still being revoked. Try again.")
@@ -264,6 +265,9 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     )
     if why := login_shortage(table, name, token):
         return Refused(Rejected.code, why)
+    if command.precedents:
+        precedents = tuple(dict.fromkeys(rule.precedents + command.precedents))
+        table.rules[rule.name] = replace(rule, precedents=precedents[-PRECEDENTS_MAX:])
     before = table.by_name.get(name)
     older, expired = ((), ()) if before is None else (before.credentials, before.expired)
     # A renewal keeps the generation, so that it does not disturb the identity's other writes.

@@ -30,6 +30,7 @@ from waypost._protocol.trust_rules import (
     can_take_logins,
     grants_for,
     match_claims,
+    may_widen,
     rule_name_of,
 )
 from waypost._server.catalog.identities import (
@@ -69,7 +70,10 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
                 "owner of one URL could take over the other's logins. Give each rule its own "
                 "--audience, or require claims that tell them apart.",
             )
-    rules[rule.name] = replace(rule, serial=catalog.next_serial())
+    serial = catalog.next_serial()
+    since = serial if before is None or may_widen(before, rule) else before.since
+    precedents = before.precedents if before else ()
+    rules[rule.name] = replace(rule, serial=serial, since=since, precedents=precedents)
     if before is not None:
         for identity in _identities_of(catalog, rule.name):
             catalog.identities.put(_under_new_rule(catalog, identity, before, rule))

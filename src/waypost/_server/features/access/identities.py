@@ -31,7 +31,7 @@ from waypost._protocol.identities import (
     validate_grants,
     validate_identity_name,
 )
-from waypost._protocol.trust_rules import TrustRule, rule_name_of, validate_trust_rule
+from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of, validate_trust_rule
 from waypost._protocol.wire import AccessRequest, AccessState, Ended, IdentityView, encode
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
@@ -110,7 +110,7 @@ class IdentityOperations:
             node.catalog.mode,
             sent_to,
             node.native_addresses or tuple(filter(None, [node.settings.address])),
-            [rule.as_added for _, rule in sorted(table.rules.items())],
+            [rule.as_added for rule in oldest_first(table.rules.values())],
             keys_failure,
             ended,
         )

@@ -5,6 +5,7 @@ JWT that name or contain a key, such as ``jku`` and ``jwk``, are ignored.
 """
 
 import asyncio
+import hashlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -14,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.features.access.key_documents import FETCH_S, read_key_set
@@ -51,6 +53,8 @@ _FAILURE_CHARS_MAX: Final = 300
 class _Key(NamedTuple):
     jwk: jwt.PyJWK
     algorithms: tuple[str, ...]
+    fingerprint: str
+    """A digest of the public key, which is the same for every way to write the key."""
 
 
 def unverified_claims(text: str) -> dict[str, Any]:
@@ -91,13 +95,21 @@ class Issuer:
         return bool(self._keys) and self._clock() - self._fetched_ns < STALE_NS
 
     @property
+    def is_current(self) -> bool:
+        """Whether the latest fetch has ended and gave keys."""
+        return self.has_keys and not (self._fetching or self._failure)
+
+    @property
     def is_due(self) -> bool:
         """Whether another fetch should start."""
         interval_ns = RETRY_NS if self._failure else REFRESH_NS
         return not self._fetching and self._clock() - self.attempted_ns >= interval_ns
 
-    async def verify(self, text: str, rule: TrustRule, in_turn: InTurn = at_once) -> None:
+    async def verify(self, text: str, rule: TrustRule, in_turn: InTurn = at_once) -> str:
         """Check the signature, algorithm, issuer, audience and validity period of a JWT.
+
+        Returns:
+            The fingerprint of the key that has signed the JWT.
 
         Raises:
             TokenExpired: The signature is valid, but the JWT has expired.
@@ -105,9 +117,9 @@ class Issuer:
             Unavailable: This node has no recent keys of the issuer.
         """
         tried = self._keys if self.has_keys else None
-        is_signed = partial(self._is_signed, text, rule)
-        if tried and await in_turn(is_signed):
-            return
+        check = partial(self._signer, text, rule)
+        if tried and (signer := await in_turn(check)):
+            return signer
         # The issuer may have a new key, even if this node has just fetched the keys by itself.
         # Nomad creates its first key shortly after its start, and does not retry a refused login.
         if self._fetching or self._clock() - self._requested_ns >= RETRY_NS:
@@ -119,26 +131,27 @@ class Issuer:
                 "The keys of the JWT's issuer cannot be loaded. Ask an admin to check 'waypost "
                 "status'."
             )
-        if self._keys is tried or not await in_turn(is_signed):
+        if self._keys is tried or not (signer := await in_turn(check)):
             raise Unauthenticated(
                 "The JWT is not signed with a key of its issuer. Request a new JWT from the issuer."
             )
+        return signer
 
-    def accepts(self, text: str, rule: TrustRule) -> bool:
-        """Return True if a cached key has signed a JWT, and its audience and times are valid."""
+    def accepting_key(self, text: str, rule: TrustRule) -> str:
+        """Return the result of ``verify`` with only the cached keys, or "" for any failure."""
         with suppress(Unauthenticated):
-            return self.has_keys and self._is_signed(text, rule)
-        return False
+            return self._signer(text, rule) if self.has_keys else ""
+        return ""
 
     def knows(self, text: str, rule: TrustRule) -> bool:
         """Return True if a cached key has signed a JWT, even if its claims are invalid."""
         try:
-            return self.has_keys and self._is_signed(text, rule)
+            return self.has_keys and bool(self._signer(text, rule))
         except Unauthenticated as error:
             return isinstance(error, TokenExpired | InvalidClaim)
 
-    def _is_signed(self, text: str, rule: TrustRule) -> bool:
-        """Return True if a key signed the JWT. Raise ``Unauthenticated`` if a claim is invalid."""
+    def _signer(self, text: str, rule: TrustRule) -> str:
+        """Return the signing key's fingerprint or "". Raise ``Unauthenticated`` for a bad claim."""
         try:
             key_id = jwt.get_unverified_header(text).get("kid")
             keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
@@ -153,7 +166,7 @@ class Issuer:
                         leeway=rule.leeway_ms / 1000,
                         options={"require": ["exp", "iss", "aud", "sub"]},
                     )
-                    return True
+                    return key.fingerprint
         except jwt.ExpiredSignatureError:
             raise TokenExpired(
                 "The JWT has expired. Check that its issuer is running and replaces the JWT, and "
@@ -177,7 +190,7 @@ class Issuer:
             raise Unauthenticated(
                 f"The JWT is invalid ({quoted(str(error))}). Request a new JWT from the issuer."
             ) from None
-        return False
+        return ""
 
     def fetch(self) -> "asyncio.Future[list[_Key]]":
         """Start to load the keys unless a fetch is in progress, and return the fetch."""
@@ -222,4 +235,6 @@ def _key_of(entry: Any) -> _Key | None:
         return None
     # Only an RSA key leaves a choice, because the curve of any other key implies its algorithm.
     is_open = jwk.key_type == "RSA" and not entry.get("alg")
-    return _Key(jwk, _RSA if is_open else (jwk.algorithm_name,))
+    encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    algorithms = _RSA if is_open else (jwk.algorithm_name,)
+    return _Key(jwk, algorithms, hashlib.sha256(encoded).hexdigest())

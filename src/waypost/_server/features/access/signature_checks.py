@@ -7,11 +7,11 @@ A login that has no room to wait is checked at once (see ``trusted_issuers``).
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from time import thread_time
-from typing import Final
+from typing import Any, Final, Protocol, TypeVar
 
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import FairQueue, SharedLimit, describe
@@ -27,12 +27,16 @@ One address may have a quarter of them, which take about a second to check.
 _BURST_S: Final = 0.1
 """How far the checks may run ahead of their share, so that ordinary logins need no timer."""
 
-Check = Callable[[], bool]
-InTurn = Callable[[Check], Awaitable[bool]]
-"""A function that runs a check when it is the sender's turn, and returns its result."""
+_T = TypeVar("_T")
 
 
-async def at_once(check: Check) -> bool:
+class InTurn(Protocol):
+    """A function that runs a check when it is the sender's turn, and returns its result."""
+
+    async def __call__(self, check: Callable[[], _T]) -> _T: ...
+
+
+async def at_once(check: Callable[[], _T]) -> _T:
     """Run a check without waiting for a turn."""
     return check()
 
@@ -42,7 +46,7 @@ class SignatureChecks:
 
     def __init__(self) -> None:
         self._logins = SharedLimit(LOGINS_MAX)
-        self._queue = FairQueue[tuple[str, Check, asyncio.Future[bool]]]()
+        self._queue = FairQueue[tuple[str, Callable[[], object], asyncio.Future[Any]]]()
         self._paid_until_s = 0.0
         """The time from which the checks so far are within their share."""
         self._is_scheduled = False
@@ -69,8 +73,8 @@ class SignatureChecks:
         finally:
             self._logins.add(account, -1)
 
-    async def _in_turn(self, account: str, check: Check) -> bool:
-        result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    async def _in_turn(self, account: str, check: Callable[[], _T]) -> _T:
+        result: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
         self._queue.push(account, (account, check, result))
         if not self._is_scheduled:
             self._run()

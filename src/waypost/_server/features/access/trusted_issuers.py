@@ -13,13 +13,20 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from waypost._protocol.claims import select_claims
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import Match, TrustRule, match_claims, validate_jwt_size
+from waypost._protocol.trust_rules import (
+    Match,
+    TrustRule,
+    match_claims,
+    oldest_first,
+    validate_jwt_size,
+)
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,
     RefusalLog,
     quoted,
 )
+from waypost._server.features.access.rule_choice import Candidate, Choice, choose
 from waypost._server.features.access.signature_checks import InTurn, SignatureChecks
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
@@ -31,18 +38,18 @@ if TYPE_CHECKING:
 
 _SECOND_NS: Final = 1_000_000_000
 
-_Source = tuple[str, ...]
-_Candidate = tuple[TrustRule, Match]
-
-
-def _source_of(rule: TrustRule) -> _Source:
-    """Return the fields that select a rule's keys. Rules with the same source share an issuer."""
-    return rule.issuer, rule.jwks_file, rule.jwks_url, rule.ca_file, rule.token_file
-
 
 def _has_audience(claims: dict[str, Any], audience: str) -> bool:
     claimed = claims.get("aud")
     return audience in claimed if isinstance(claimed, list) else audience == claimed
+
+
+def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list[Candidate]:
+    """Keep the first candidate for each source of keys, preferring those with a JWT's audience."""
+    first: dict[tuple[str, ...], Candidate] = {}
+    for each in sorted(candidates, key=lambda each: not _has_audience(claims, each[0].audience)):
+        first.setdefault(each[0].key_source, each)
+    return list(first.values())
 
 
 class _Login(NamedTuple):
@@ -65,7 +72,8 @@ class TrustedIssuers:
         self.on_expired_jwt: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
-        self._issuers: dict[_Source, Issuer] = {}
+        self._issuers: dict[tuple[str, ...], Issuer] = {}
+        """The issuer of each key source, which all rules with that source share."""
         self._import: asyncio.Future[object] | None = None
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
@@ -73,12 +81,12 @@ class TrustedIssuers:
         node.on_tick.append(self._tick)
         node.problems.add(self._problems, is_private=True)
 
-    async def verify(self, text: str, sender: str) -> tuple[TrustRule, Match]:
-        """Return the first rule, by name, that accepts a JWT, and the matched claims.
+    async def verify(self, text: str, sender: str) -> Choice:
+        """Return the rule that gets a JWT's login (see ``rule_choice``), and the matched claims.
 
         Raises:
             Unauthenticated: No rule accepts the JWT.
-            Unavailable: The issuer's keys cannot be loaded.
+            Unavailable: The issuer's keys cannot be loaded, or those of a rule that may own them.
             Overloaded: The account ``sender`` has too many logins in progress, and no cached key
                 has signed the JWT.
         """
@@ -86,21 +94,21 @@ class TrustedIssuers:
             return accepted
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
-            candidates, misses = dict[_Source, list[_Candidate]](), list[NearMiss]()
-            for _, rule in sorted(self._node.catalog.identities.rules.items()):
+            candidates, misses = list[Candidate](), list[NearMiss]()
+            for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if login.payload.get("iss") != rule.issuer:
                     continue
                 await pause()
                 claims = select_claims(login.payload, ["sub", *dict(rule.globs)])
                 if isinstance(match := match_claims(rule, claims), Match):
-                    candidates.setdefault(_source_of(rule), []).append((rule, match))
+                    candidates.append((rule, match))
                 else:
                     misses.append(NearMiss(rule, claims, match.unmet))
             if not candidates:
                 raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
-            return await self._first_accepting(login, list(candidates.values()))
+            return await self._choose(login, _one_per_source(login.payload, candidates))
 
-    def _accepted_at_once(self, text: str) -> _Candidate | None:
+    def _accepted_at_once(self, text: str) -> Choice | None:
         """Verify a JWT that has no room to wait, with at most one check for each source of keys.
 
         A forger could otherwise block the logins at its address by keeping the queue full. The
@@ -112,15 +120,20 @@ class TrustedIssuers:
 
         with suppress(Unauthenticated):
             validate_jwt_size(text)
-            payload, untried = unverified_claims(text), dict(self._issuers)
-            for _, rule in sorted(self._node.catalog.identities.rules.items()):
+            payload, candidates = unverified_claims(text), list[Candidate]()
+            for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if payload.get("iss") != rule.issuer or not _has_audience(payload, rule.audience):
                     continue
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
                 if isinstance(match, Match):
-                    issuer = untried.pop(_source_of(rule), None)
-                    if issuer is not None and issuer.accepts(text, rule):
-                        return rule, match
+                    candidates.append((rule, match))
+            candidates = _one_per_source(payload, candidates)
+            for rule, _ in candidates:
+                issuer = self._issuers.get(rule.key_source)
+                key = issuer.accepting_key(text, rule) if issuer else ""
+                # A cache may be old, so it does not show that a rule lacks the key.
+                if key and (choice := choose(candidates, {rule.name: key}, ())):
+                    return choice
         return None
 
     async def _payload_of(self, text: str, sender: str) -> dict[str, Any]:
@@ -156,36 +169,40 @@ class TrustedIssuers:
             self._log.write(login.sender, f"{miss.for_log()} Its signature is not verified.")
         return not_admitted(self._node, message)
 
-    async def _first_accepting(self, login: _Login, groups: list[list[_Candidate]]) -> _Candidate:
-        """Try each group of rules with its keys, so that a slow source does not delay the others.
+    async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
+        """Try all sources of keys at once, and wait only for those that can change the choice."""
+        rivals = [each for each in candidates if _has_audience(login.payload, each[0].audience)]
+        signers, lacking = dict[str, str](), set[str]()
+        refusals: list[tuple[Candidate, Unauthenticated | Unavailable]] = []
 
-        Two clusters can use the same issuer name with different keys.
-        """
-        refusals: list[tuple[_Candidate, Unauthenticated | Unavailable]] = []
+        async def attempt(rule: TrustRule, match: Match) -> None:
+            issuer = self._issuer_of(rule)
+            try:
+                signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
+            except (Unauthenticated, Unavailable) as error:
+                refusals.append(((rule, match), error))
+                if issuer.is_current and not isinstance(error, TokenExpired | InvalidClaim):
+                    lacking.add(rule.name)
 
-        async def attempt(group: list[_Candidate]) -> _Candidate | None:
-            for rule, match in group:
-                try:
-                    await self._issuer_of(rule).verify(login.text, rule, login.in_turn)
-                except (Unauthenticated, Unavailable) as error:
-                    refusals.append(((rule, match), error))
-                else:
-                    return rule, match
-            return None
-
-        attempts: list[asyncio.Task[_Candidate | None]] = [
-            asyncio.create_task(attempt(group)) for group in groups
-        ]
+        attempts = {asyncio.create_task(attempt(*each)) for each in candidates}
         try:
             while attempts:
-                done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
-                for each in attempts:
-                    if each in done and (accepted := each.result()):
-                        return accepted
-                attempts = [each for each in attempts if each not in done]
+                done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+                for each in done:
+                    each.result()
+                if choice := choose(rivals, signers, lacking):
+                    return choice
         finally:
             for each in attempts:
                 each.cancel()
+        if signers and not any(isinstance(error, TokenExpired) for _, error in refusals):
+            names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
+            reason = f"Its key may belong to any of the trust rules {names}."
+            fix = "Repair their keys, or give each rule its own audience."
+            self._log.write(login.sender, f"{reason} {fix}", min(signers))
+            raise Unavailable(
+                "Another trust rule may own the JWT's key. Ask an admin to check the node's log."
+            )
         candidate, error = max(refusals, key=lambda each: _weight(login, each[0][0], each[1]))
         self._report(login, *candidate, error)
         raise error
@@ -220,7 +237,7 @@ class TrustedIssuers:
     def _issuer_of(self, rule: TrustRule) -> "Issuer":
         from waypost._server.features.access.issuers import Issuer
 
-        if (source := _source_of(rule)) not in self._issuers:
+        if (source := rule.key_source) not in self._issuers:
             self._issuers[source] = Issuer(rule, self._node.clock)
         return self._issuers[source]
 
@@ -231,7 +248,7 @@ class TrustedIssuers:
         rules = self._node.catalog.identities.rules.values()
         if rules and not self._begin_import().done():
             return
-        self._issuers = {_source_of(rule): self._issuer_of(rule) for rule in rules}
+        self._issuers = {rule.key_source: self._issuer_of(rule) for rule in rules}
         # Start only one fetch per second, because each takes CPU time to load the CAs.
         if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
             min(due, key=lambda issuer: issuer.attempted_ns).fetch()
@@ -239,7 +256,7 @@ class TrustedIssuers:
     def _problems(self) -> list[NodeProblem]:
         problems: list[NodeProblem] = []
         for rule in () if self._node.is_cut_off else self._node.catalog.identities.rules.values():
-            issuer = self._issuers.get(_source_of(rule))
+            issuer = self._issuers.get(rule.key_source)
             if issuer is not None and issuer.failure:
                 effect = "use cached keys for now" if issuer.has_keys else "fail"
                 message = (

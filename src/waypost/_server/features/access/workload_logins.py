@@ -75,7 +75,7 @@ class WorkloadLogins:
         self._node.problems.add(self._problems, is_private=True)
 
     async def log_in(self, text: str, client: ClientInfo, *, is_shared: bool = True) -> LoginToken:
-        """Return a token with the grants of the first rule, by name, that accepts a JWT.
+        """Return a token with the grants of the oldest rule that accepts a JWT.
 
         Raises:
             Unauthenticated: No rule accepts the JWT, or the connection is not private.
@@ -91,8 +91,8 @@ class WorkloadLogins:
         known = client.principal
         anonymous = account_at(network_of(client.address))
         sender = known.identity.name if known and known.has_token else anonymous
-        rule, (name, claims) = await self.issuers.verify(text, sender)
-        issue = partial(self._issue, rule, name, str(claims["sub"]), client)
+        rule, (name, claims), precedents = await self.issuers.verify(text, sender)
+        issue = partial(self._issue, rule.as_issued, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:
             claims = {}
         if not is_shared:
@@ -107,6 +107,7 @@ class WorkloadLogins:
     async def _issue(
         self,
         rule: TrustRule,
+        precedents: tuple[str, ...],
         name: str,
         subject: str,
         client: ClientInfo,
@@ -138,6 +139,7 @@ class WorkloadLogins:
                 client.address,
                 claims,
                 is_shared,
+                precedents,
             )
             unwrap((await self._registry.write_as_node([command])).outcomes[0])
         client.note("jwt-log-in", subject, by=identity)

@@ -115,13 +115,13 @@ async def test_leeway_is_a_minute_unless_the_rule_changes_it(node: LocalServer) 
         await log_in(node, signed(exp=time.time() - 11))
 
 
-async def test_first_rule_by_name_wins(node: LocalServer, tmp_path: Path) -> None:
+async def test_oldest_rule_wins(node: LocalServer, tmp_path: Path) -> None:
     (tmp_path / "copy").write_text(jwks(KEY))
     await add_rule(node, name="a", audience="other")
     await add_rule(node, name="b")
     await add_rule(node, name="c", jwks_file=str(tmp_path / "copy"))
 
-    assert (await log_in(node, signed())).identity == "orders@b"
+    assert (await log_in(node, signed())).identity == "orders@prod"
 
 
 async def test_slow_keys_of_a_rule_with_the_same_issuer_delay_no_login(

@@ -1,5 +1,6 @@
 """Tests for changing and removing trust rules."""
 
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed, instance
 from tests.unit.server.features.access.test_workload_logins import (
     KEY,
+    OTHER_KEY,
     RULE,
     jwks,
     log_in,
@@ -42,7 +44,8 @@ from waypost._protocol.wire import Ended
 from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load
-from waypost._server.features.access import workload_logins
+from waypost._server.features.access import issuers, workload_logins
+from waypost._server.features.access.signature_checks import SignatureChecks
 from waypost._server.registry.sessions import liveness
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
@@ -254,6 +257,69 @@ def test_key_url_cannot_take_the_logins_of_another_rule(
     (outcome,) = feed.apply(PutTrustRule(replace(other, **changes), replaces=True))
 
     assert isinstance(outcome, Refused) == is_refused
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+@pytest.mark.parametrize("file", ["jwks", "copy"])
+async def test_later_rule_captures_no_login(
+    node: LocalServer,
+    rule: TrustRule,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    file: str,
+    has_room: bool,
+) -> None:
+    (tmp_path / file).write_text(jwks(KEY))
+    other = replace(rule, name="a", jwks_file=str(tmp_path / file), leeway_ms=3_600_000)
+    await change(node, other, claims=(("sub", "other:{name}"),))
+    await change(node, rule)
+    await change(node, other)
+    await change(node, other, name="b")
+    await change(node, rule, lifetime_ms=600_000, claims=(*rule.globs, ("aud", "*")))
+
+    with pytest.raises(Unauthenticated, match="expired"):
+        await log_in(node, signed(exp=time.time() - 600))
+    monkeypatch.setattr(SignatureChecks, "has_room", lambda *_: has_room)
+    assert (await log_in(node, signed())).identity == "orders@prod"
+    assert [each.name for each in (await administer(node, "list")).rules] == ["prod", "a", "b"]
+
+
+@pytest.mark.parametrize("has_old_keys", [True, False])
+async def test_copied_keys_get_no_login_while_the_original_is_unavailable(
+    node: LocalServer, rule: TrustRule, tmp_path: Path, has_old_keys: bool
+) -> None:
+    original = tmp_path / "original"
+    if has_old_keys:
+        original.write_text(jwks(OTHER_KEY))
+    await change(node, rule, jwks_file=str(original))
+    original.unlink(missing_ok=True)
+    await change(node, rule, name="copy")
+
+    with pytest.raises(Unavailable, match="Another trust rule"):
+        await log_in(node, signed())
+
+
+async def test_older_rule_can_neither_copy_nor_block_the_key_of_another_cluster(
+    node: LocalServer, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "older").write_text(jwks(OTHER_KEY))
+    older = replace(rule, name="older", jwks_file=str(tmp_path / "older"))
+    await change(node, older)
+    await change(node, rule)
+    assert (await log_in(node, signed(OTHER_KEY))).identity == "orders@older"
+    assert (await log_in(node, signed())).identity == "orders@prod"
+    catalog = node.node.catalog
+    assert load(dump(catalog)).identities.rules == catalog.identities.rules
+
+    (tmp_path / "older").write_text(jwks(KEY))
+    await change(node, older)
+    assert (await log_in(node, signed(sub="shop:pay"))).identity == "pay@prod"
+
+    (tmp_path / "older").write_text("{}")
+    monkeypatch.setattr(issuers, "RETRY_NS", 0)
+    await change(node, older)
+    await change(node, rule, claims=(("sub", "*:{name}"),))
+    assert (await log_in(node, signed(sub="shop:cart"))).identity == "cart@prod"
 
 
 def test_large_expiry_takes_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
