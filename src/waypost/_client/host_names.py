@@ -13,8 +13,8 @@ import asyncio
 import contextlib
 import socket
 import sys
-from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
@@ -37,7 +37,7 @@ THREADS_MAX: Final = 16
 
 Each lookup blocks a thread, so this limits the number of threads when a name server is slow.
 """
-_NAMES_MAX: Final = 4_096
+NAMES_MAX: Final = 4_096
 """The number of cached names at which the cache is cleared. The limit bounds memory use."""
 
 _T = TypeVar("_T")
@@ -51,27 +51,60 @@ class _Name:
         self.result: _Result | None = None
         self.until_s = 0.0
         """The time at which the result must be refreshed."""
-        self.is_pending = False
+        self.is_pending = self.has_thread = False
         self.waiting: set[asyncio.Future[None]] = set()
+
+
+class LookupPolicy:
+    """Decides which name gets the next thread, and which names survive when the cache is cleared.
+
+    First lookups go before refreshes, because callers wait for them.
+    """
+
+    def __init__(self) -> None:
+        self._new, self._known = OrderedDict[str, None](), OrderedDict[str, None]()
+
+    def push(self, host: str, *, is_new: bool) -> None:
+        """Queue a name. This is called for every request until the lookup starts."""
+        (self._new if is_new else self._known)[host] = None
+
+    def pop(self) -> str | None:
+        """Remove and return the next name, or None if no lookup may start."""
+        queue = self._new or self._known
+        return queue.popitem(last=False)[0] if queue else None
+
+    def done(self, host: str) -> None:
+        """Record that a result of ``pop`` no longer needs a thread."""
+
+    def use(self, host: str) -> None:
+        """Record a request for a name."""
+
+    def retained(self) -> Container[str]:
+        """Return the names that stay in the cache, which must be far fewer than ``NAMES_MAX``."""
+        return ()
 
 
 class HostNames:
     """A caching resolver that shares one lookup among concurrent requests for the same name."""
 
-    def __init__(self, *, ttl_s: float = 0.0, forgets_deleted: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        ttl_s: float = 0.0,
+        forgets_deleted: bool = False,
+        policy: LookupPolicy | None = None,
+    ) -> None:
         """Create a resolver.
 
         Args:
             ttl_s: How long a result is used without a new lookup.
             forgets_deleted: Discard the last known addresses of a name that no longer exists.
+            policy: Divides the threads and the cache among the callers.
         """
         self._ttl_s = ttl_s
         self._forgets_deleted = forgets_deleted
         self._names: dict[str, _Name] = {}
-        self._new: OrderedDict[str, None] = OrderedDict()
-        """The queued names without a result. They go first, because callers wait for them."""
-        self._known: deque[str] = deque()
-        """The queued names whose result is refreshed."""
+        self._policy = policy or LookupPolicy()
         self._threads = 0
 
     async def resolve(self, host: str) -> Sequence[str]:
@@ -113,7 +146,7 @@ class HostNames:
             completed = loop.create_future()
             name.waiting.add(completed)
             self._start_threads(loop)
-            has_started = host not in self._new
+            has_started = name.has_thread
             try:
                 wait_s = LOOKUP_TIMEOUT_S if name.result is None else REFRESH_WAIT_S
                 await asyncio.wait([completed], timeout=wait_s)
@@ -125,28 +158,29 @@ class HostNames:
 
     def _refresh(self, host: str) -> _Name:
         """Queue a lookup, unless one is pending or the result is still valid."""
+        self._policy.use(host)
         name = self._names.get(host)
         if name is None:
-            if len(self._names) >= _NAMES_MAX:
-                self._names = {key: each for key, each in self._names.items() if each.is_pending}
+            if len(self._names) >= NAMES_MAX:
+                retained, names = self._policy.retained(), self._names.items()
+                self._names = {key: n for key, n in names if n.is_pending or key in retained}
             name = self._names[host] = _Name()
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
             name.is_pending = True
-            if name.result is None:
-                self._new[host] = None
-            else:
-                self._known.append(host)
+        if name.is_pending and not name.has_thread:
+            self._policy.push(host, is_new=name.result is None)
         return name
 
     def _start_threads(
         self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
     ) -> None:
-        while (self._new or self._known) and self._threads < THREADS_MAX:
-            host = self._new.popitem(last=False)[0] if self._new else self._known.popleft()
+        while self._threads < THREADS_MAX and (host := self._policy.pop()) is not None:
             name = self._names[host]
             if skips_unused and not name.waiting and not isinstance(name.result, tuple):
                 del self._names[host]  # Every task that was waiting for this name has given up.
+                self._policy.done(host)
                 continue
+            name.has_thread = True
             self._threads += 1
             start_thread(partial(self._look_up, loop, host), "look-up")
 
@@ -166,6 +200,7 @@ class HostNames:
 
     def _completed(self, loop: asyncio.AbstractEventLoop, host: str, result: _Result) -> None:
         self._threads -= 1
+        self._policy.done(host)
         name = self._names[host]
         if isinstance(result, tuple):
             name.result = result
@@ -173,7 +208,8 @@ class HostNames:
             self._forgets_deleted and getattr(result, "errno", 0) != socket.EAI_AGAIN
         ):
             name.result = result.with_traceback(None)
-        name.is_pending, name.until_s = False, loop.time() + self._ttl_s
+        name.is_pending = name.has_thread = False
+        name.until_s = loop.time() + self._ttl_s
         for each in name.waiting:
             if not each.done():
                 each.set_result(None)

@@ -7,7 +7,8 @@ name to this node's loopback interface.
 
 The number of connections per address is limited, so that many checks with the same target cannot
 flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
-share that limit and the threads for name lookups, so that none can block the checks of another.
+share that limit, the threads for name lookups and their cache, so that none can block the checks of
+another.
 """
 
 import asyncio
@@ -16,11 +17,10 @@ import socket
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
-from waypost._client.host_names import LOOKUP_TIMEOUT_S, THREADS_MAX, HostNames, try_each
+from waypost._client.host_names import NAMES_MAX, THREADS_MAX, HostNames, LookupPolicy, try_each
 from waypost._protocol.ip import Address, is_loopback, read_address
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import CacheShares, FairQueue, SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.errors import Rejected
 
@@ -40,6 +40,8 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
+RETAINED_MAX: Final = NAMES_MAX // 2
+"""The number of names that stay when the full cache is cleared. Half keeps the clearing rare."""
 
 _T = TypeVar("_T")
 
@@ -53,6 +55,58 @@ class NotDialled(Rejected):
         """True if the cause is a limit on connections or lookups, and not a blocked address."""
 
 
+class _TenantShares(LookupPolicy):
+    """Divides the threads and the cache among the accounts. The account "" may use all threads.
+
+    A lookup counts until its thread ends, which can be long after its caller has given up. A name
+    waits in the queue of each account that needs it, so no account can hold it back for another.
+    """
+
+    def __init__(self) -> None:
+        self._threads = SharedLimit(THREADS_MAX)
+        self._queues = FairQueue[tuple[str, str]](), FairQueue[tuple[str, str]]()
+        """The accounts and names of the first lookups, and those of the refreshes."""
+        self._waiting: dict[str, dict[str, FairQueue[tuple[str, str]]]] = {}
+        """For each name, the accounts that have queued it and their queues."""
+        self._running: dict[str, str] = {}
+        """The account of each name that has a thread."""
+        self._uses = set[tuple[str, str]]()
+        """The accounts and names of recent requests."""
+        self._shares = CacheShares[tuple[str, str]](RETAINED_MAX)
+
+    def push(self, host: str, *, is_new: bool) -> None:
+        account, queue = ACCOUNT.get(), self._queues[not is_new]
+        self._waiting.setdefault(host, {}).setdefault(account, queue).push(account, (account, host))
+
+    def pop(self) -> str | None:
+        first, refreshes = self._queues
+        if (item := first.pop(self._threads) or refreshes.pop(self._threads)) is None:
+            return None
+        account, host = item
+        for other, queue in self._waiting.pop(host).items():
+            if other != account:
+                queue.remove(other, (other, host))
+        if account:
+            self._running[host] = account
+            self._threads.add(account)
+        return host
+
+    def done(self, host: str) -> None:
+        if account := self._running.pop(host, ""):
+            self._threads.add(account, -1)
+
+    def use(self, host: str) -> None:
+        account = ACCOUNT.get()
+        self._uses.add((account, host))
+        self._shares.put(account, (account, host))
+        if len(self._uses) > RETAINED_MAX:
+            self._uses.remove(evicted := self._shares.next_to_evict())
+            self._shares.remove(evicted[0], evicted)
+
+    def retained(self) -> set[str]:
+        return {host for _, host in self._uses}
+
+
 class Dialer:
     """Opens all of a node's connections to registered addresses."""
 
@@ -62,8 +116,7 @@ class Dialer:
         """``own_names`` are further lowercase names of this machine that do not depend on DNS."""
         self._own_names = own_names
         self.allowed = allowed or AllowedAddresses()
-        self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True)
-        self._lookups = Slots(SharedLimit(THREADS_MAX))
+        self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=_TenantShares())
         self._counted: dict[Address | None, SharedLimit] = {}
         """The number of open or recent connections per address. See ``COUNTED_S``."""
 
@@ -76,25 +129,12 @@ class Dialer:
             NotDialled: The lookups of other names have delayed a lookup beyond its timeout.
         """
         for name in (host,) if registered_from in ("", ANYWHERE) else (host, registered_from):
-            if not await self._load(name):
+            if not await self._names.load(name):
                 raise NotDialled(
                     f"This node has too many pending lookups to look up {name}. Check the name "
                     "server, or register IP addresses.",
                     is_busy=True,
                 )
-
-    async def _load(self, name: str) -> bool:
-        if not (account := ACCOUNT.get()) or self._names.is_loaded(name):
-            return await self._names.load(name)
-        try:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                await self._lookups.take(account)
-        except TimeoutError:
-            return False
-        try:
-            return await self._names.load(name)
-        finally:
-            self._lookups.release(account)
 
     async def dial(
         self,

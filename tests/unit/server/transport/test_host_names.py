@@ -20,6 +20,7 @@ from waypost._server.app import Server
 from waypost._server.cluster import bootstrap
 from waypost._server.config import NodeConfig, ServerConfig
 from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -127,6 +128,52 @@ async def test_slow_names_of_one_tenant_leave_threads_for_another() -> None:
     for task in slow:
         task.cancel()
     await asyncio.wait(slow)
+
+
+@pytest.mark.parametrize("are_refreshes", [False, True])
+async def test_lookups_count_toward_their_tenant_until_their_threads_end(
+    names: NameServer, monkeypatch: pytest.MonkeyPatch, *, are_refreshes: bool
+) -> None:
+    async def probe(host: str) -> ProbeResult:
+        return await probes.probe(Check("c", kind="tcp", target=f"{host}:1"))
+
+    monkeypatch.setattr("waypost._server.transport.dialer.NAME_TTL_S", 0)
+    probes, slow = Probes(Dialer()), [f"slow-{number}" for number in range(2 * THREADS_MAX)]
+    ACCOUNT.set("guest")
+    if are_refreshes:
+        names.unblock.set()
+        await asyncio.gather(*map(probe, slow))
+        names.unblock.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.01)
+        await asyncio.gather(*map(probe, [*slow, "shared"]))
+    assert "shared" not in names.requests
+    ACCOUNT.set("web")
+
+    for host in "own", "shared":
+        assert not (await probe(host)).is_busy
+        assert host in names.requests
+
+    ACCOUNT.set("guest")
+    names.unblock.set()
+    assert not (await probe("later")).is_busy
+
+
+async def test_names_of_one_tenant_do_not_displace_the_last_known_address_of_another(
+    names: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_names, "NAMES_MAX", 8)
+    monkeypatch.setattr("waypost._server.transport.dialer.RETAINED_MAX", 4)
+    resolver = Dialer()._names
+    ACCOUNT.set("web")
+    await resolver.resolve("web")
+    ACCOUNT.set("guest")
+    for host in ("web", *(f"guest-{number}" for number in range(20))):
+        await resolver.resolve(host)
+    names.error = socket.EAI_AGAIN
+
+    assert await resolver.resolve("web") == ("127.0.0.1",)
+    assert len(resolver._names) <= 8
 
 
 async def test_changed_address_is_used_immediately(
