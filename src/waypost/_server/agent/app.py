@@ -23,13 +23,14 @@ from waypost._server.agent.dns import DnsProxy
 from waypost._server.agent.forwarding import HOLD_S
 from waypost._server.agent.journal import Journal
 from waypost._server.agent.lookups import Lookups
-from waypost._server.agent.session import AgentSession
+from waypost._server.agent.session import REPORT_S, AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.private_files import create_private
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
@@ -40,6 +41,11 @@ log = logging.getLogger("waypost.agent")
 KEY_FILE: Final = "agent-id"
 REFRESH_S: Final = 1.0
 """How often the agent reads the default token again, and closes stalled connections."""
+LAG_S: Final = CUT_OFF_MS / 1000 + 2 * REPORT_S
+"""How long a starting agent retries a refused token.
+
+A node that confirms a refusal may lag by ``CUT_OFF_MS``. The rest allows for the next attempt.
+"""
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,7 +117,7 @@ class Agent:
 
         Raises:
             OSError: A port or the data directory is unavailable.
-            WaypostError: The registry rejects the agent's token, which has not merely expired.
+            WaypostError: A current node rejects the agent's token, which has not merely expired.
         """
         config, session, cache = self._config, self.session, self._lookups.cache
         try:
@@ -127,8 +133,23 @@ class Agent:
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
             await session.wait_for_change(HOLD_S - session.outage_s)
         self._lookups.honor_revocation()
-        if isinstance(session.refusal, Denied | Invalid | Unauthenticated) and not cache:
-            raise session.refusal
+        if not cache:
+            await self._raise_final_refusal()
+
+    async def _raise_final_refusal(self) -> None:
+        """Raise the registry's refusal, unless it may come from a node that lags.
+
+        A node catches up before it handles the first report, but not before it checks a token.
+        """
+        session, until_s = self.session, time.monotonic() + LAG_S
+        if isinstance(session.refusal, Unauthenticated):
+            while not session.is_in_sync and time.monotonic() < until_s:
+                await session.wait_for_change(until_s - time.monotonic())
+        refusal = session.refusal
+        if isinstance(refusal, Denied | Invalid) or (
+            isinstance(refusal, Unauthenticated) and refusal.cluster
+        ):
+            raise refusal
 
     async def run_until(self, stopping: asyncio.Event) -> None:
         """Wait for an event or until the machine has left, or raise a background task's error."""

@@ -7,7 +7,7 @@ from tests.support.node_fixtures import server  # noqa: F401
 from tests.support.nodes import LocalServer
 from tests.support.sites import network  # noqa: F401
 from tests.support.tcp import Relay, relay_to
-from waypost._server.agent import consul, forwarding, lookups, replay, session
+from waypost._server.agent import app, consul, forwarding, lookups, replay, session
 
 
 @pytest.fixture
@@ -26,6 +26,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REPORT_S", 0.1)
     monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
     monkeypatch.setattr(session, "CATCH_UP_S", 10)
+    monkeypatch.setattr(app, "LAG_S", 0)
     monkeypatch.setattr(replay, "RETRY_S", 0.09)
     monkeypatch.setattr(consul, "ACCOUNT_S", 10)
     monkeypatch.setattr(lookups, "TICK_S", 0.02)

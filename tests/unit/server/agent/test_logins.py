@@ -16,6 +16,7 @@ from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 from waypost._cli.leave import _leave
+from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import Grants, sha256_of, token_of
@@ -23,6 +24,7 @@ from waypost._server.agent import app, lookups
 from waypost._server.agent.cache import FILE, Cache
 from waypost._server.cluster.restore import restore
 from waypost._server.registry import restores
+from waypost._server.registry.auth import principals
 from waypost.errors import Unauthenticated
 
 pytestmark = pytest.mark.usefixtures("no_hold")
@@ -97,6 +99,30 @@ async def test_revoked_agent_deletes_its_cache_when_it_starts(
         async with running(own, data_dir=tmp_path):
             pass
     assert not list(Cache(tmp_path))
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+async def test_agent_starts_although_its_node_learns_its_token_late(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, *, is_confirmed: bool
+) -> None:
+    async def create_token_after_a_refusal() -> None:
+        await wait_until(lambda: agent.session.refusal, "the agent is refused")
+        if not is_confirmed:
+            await asyncio.wait([starting])
+        await allow_briefly(server, "m1", Grants(agent=("m1",)))
+
+    if is_confirmed:
+        monkeypatch.setattr(app, "LAG_S", 60)
+    else:
+        monkeypatch.setattr(principals, "CUT_OFF_MS", -1)
+    registry = parse_connection_string(connection_string_for(server, TOKEN))
+    agent = app.Agent(app.AgentConfig(registry=registry, name="m1", http_port=0, dns_port=0))
+    starting = asyncio.create_task(agent.start())
+    try:
+        await asyncio.gather(starting, create_token_after_a_refusal())
+        await wait_until(lambda: agent.session.is_in_sync, "the agent is accepted")
+    finally:
+        await agent.stop()
 
 
 async def test_agent_starts_without_a_readable_jwt(
