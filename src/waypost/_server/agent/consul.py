@@ -50,7 +50,6 @@ from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import SharedLimit, account_at, describe, is_address
-from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Invalid, Overloaded, Rejected, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.agent")
@@ -96,7 +95,7 @@ class ConsulProxy:
 
     def account_of(self, token: str, address: str) -> str:
         """Return the account in whose turn a request is parsed and started."""
-        sender = account_at(network_of(address))
+        sender = account_at(self.connection_tracker.network_of(address))
         return self._session.accounts.of(Request("GET", b"", token or NO_TOKEN, sender=sender))
 
     def at_once(self, request: HttpRequest) -> None:
@@ -143,7 +142,7 @@ class ConsulProxy:
             self._clients.token_of(http, path),
             b"",
             encode_headers(forwarded),
-            account_at(network_of(http.client.address)),
+            account_at(self.connection_tracker.network_of(http.client.address)),
         )
         accounts = self._session.accounts
         if self._session.tunnels is not None:

@@ -52,7 +52,6 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
-from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
 from waypost.errors import Unavailable, WaypostError
 
@@ -169,7 +168,8 @@ class DnsProxy:
             # The node sees only the agent's address, so it would resolve any name for anybody.
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
-        account, queue = account_at(network_of(client[0])), self._queue_of(question)
+        account = account_at(self._connection_tracker.network_of(client[0]))
+        queue = self._queue_of(question)
         waiting = queue.waiting
         if not waiting.room(account) or len(data) > QUERY_BYTES_MAX:
             send(self._cached_reply(data, question, over_tcp))

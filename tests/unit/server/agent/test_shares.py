@@ -5,10 +5,11 @@ import contextlib
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import httpx2
 import pytest
 from dns.message import make_query
 
@@ -104,6 +105,18 @@ async def cut(relay: Relay, agent: RunningAgent) -> None:
     await agent.wait_for_sync(is_in_sync=False)
 
 
+async def hold_queries(
+    agent: RunningAgent, service: str, token: str, count: int
+) -> tuple[str, Awaitable[object]]:
+    """Send blocking queries to the node. Return their path and their future responses."""
+    index = (await agent.get(f"health/service/{service}", token=token)).headers["x-consul-index"]
+    path, tunnels = f"health/service/{service}?index={index}", agent.agent.session.tunnels
+    assert tunnels is not None
+    held = asyncio.gather(*(agent.get(path, token=token) for _ in range(count)))
+    await wait_until(lambda: sum(bool(t.account) for t in tunnels._busy) == count, "all wait")
+    return path, held
+
+
 def throttle(agent: RunningAgent, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reject the writes with a token as a node would, until the patch is undone."""
     tunnels = agent.agent.session.tunnels
@@ -172,16 +185,12 @@ async def test_responses_that_arrive_together_leave_time_for_the_heartbeat(
 ) -> None:
     steps = Steps()
     async with start() as agent:
-        index = (await agent.get("health/service/other", token=other)).headers["x-consul-index"]
+        _, held = await hold_queries(agent, "other", other, 12)
         monkeypatch.setattr(cache.Cache, "put", lambda *_: steps.take())
-        path, tunnels = f"health/service/other?index={index}", agent.agent.session.tunnels
-        assert tunnels is not None
-        held = [asyncio.create_task(agent.get(path, token=other)) for _ in range(12)]
-        await wait_until(lambda: sum(bool(t.account) for t in tunnels._busy) == 12, "all wait")
 
         await agent.register("other", token=other)
 
-        await asyncio.gather(*held)
+        await held
         assert await steps.most_at_once(12) < 6
 
 
@@ -603,21 +612,43 @@ async def test_upload_counts_toward_its_tenant_and_not_its_address(start: Start,
         writer.close()
 
 
+@pytest.mark.usefixtures("no_hold")
+async def test_loopback_addresses_have_one_share(
+    relay: Relay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def register_from(address: str, number: int) -> int:
+        transport = httpx2.AsyncHTTPTransport(local_address=address, verify=False)
+        async with httpx2.AsyncClient(
+            base_url=agent.client.base_url, transport=transport
+        ) as client:
+            path = f"agent/service/register?token=invented-{number}"
+            return (await client.put(path, json={"Name": f"other-{number}"})).status_code
+
+    monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
+    async with start() as agent:
+        await cut(relay, agent)
+        assert [await register_from("127.0.0.2", number) for number in range(10)][-1] == 429
+
+        assert await register_from("127.0.0.3", 10) == 429
+        assert agent.agent._journal._sizes.room(account_at("192.0.2.1")) > 0
+        usage_of = agent.agent._tracker.usage_of
+        assert (
+            usage_of(None, "127.0.0.3") is usage_of(None, "::1") is not usage_of(None, "192.0.2.1")
+        )
+
+
 async def test_blocking_queries_of_one_tenant_leave_room(
     start: Start, web: str, other: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consul, "BLOCKING_MAX", 4)
     async with start() as agent:
-        index = (await agent.get("health/service/web", token=other)).headers["x-consul-index"]
-        path = f"health/service/web?index={index}"
-        held = [asyncio.create_task(agent.get(path, token=other)) for _ in range(2)]
-        await wait_until(lambda: agent.agent._consul._blocking.total == 2, "the queries wait")
+        path, held = await hold_queries(agent, "web", other, 2)
 
         assert "the identity 'other'" in (await agent.get(path, 429, other)).text
         await agent.get("health/service/web", token=other)
         await agent.get(f"{path}&wait=1ms", token=web)
         await agent.register("web", token=web)
-        await asyncio.gather(*held)
+        await held
 
 
 @pytest.mark.usefixtures("no_hold")

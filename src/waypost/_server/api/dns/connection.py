@@ -16,7 +16,6 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.runtime.scheduler import Priority, scheduler
-from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Overloaded
 
 IDLE_S: Final = 30.0
@@ -58,7 +57,7 @@ class DnsConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self.peer = transport.get_extra_info("peername")
         self._client_info = self._connection_tracker.enter_by("dns", transport)
-        self._network = network_of(self._client_info.address)
+        self._network = self._connection_tracker.network_of(self._client_info.address)
         if len(self._all) >= CONNECTIONS_MAX:
             self._choose_to_close().abort()
         elif not self._connection_tracker.files.admit("dns"):

@@ -44,7 +44,6 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
-from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
@@ -159,7 +158,7 @@ class HttpConnection(asyncio.Protocol):
             agent=self._agent,
         )
         client_info.refuse = self._refuse_input
-        self._network = network_of(client_info.address)
+        self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
         # A tunnel has been admitted before its handshake was confirmed.
         if self._agent is None and not self._connections.make_room(self._network):
             self._refuse(503, FULL)

@@ -289,15 +289,22 @@ class ConnectionTracker(Holdings):
         limit = min(self.limits.connections, self.files.for_clients, *self.capacities.values())
         return 8 * len(self.present) >= limit
 
+    def network_of(self, address: str) -> str:
+        """Return the key that groups the clients at an address.
+
+        On an agent, all loopback addresses are one, because a local program can send from any.
+        """
+        return "127.0.0.1" if self._node is None and is_loopback(address) else network_of(address)
+
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """Return the usage counters of a principal, or of the client's network if it has no token.
 
         Return None for an admin, because admins have no limits.
         """
         if principal is None or not principal.has_token:
-            # The clients of an agent can choose any number of loopback addresses.
+            # On an agent, clients without a token never get more than one tenant's share.
             is_tenant = self._node is not None and not self.is_enforced
-            return self.usage_of_account(account_at(network_of(address), is_tenant=is_tenant))
+            return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
         if principal.identity.grants.admin:
             return None
         who = principal.identity.name
@@ -311,7 +318,7 @@ class ConnectionTracker(Holdings):
         if not self.is_enforced:
             return ""
         name = token and self.node.catalog.identities.by_token_hash.get(sha256_of(token))
-        return name or account_at(network_of(address))
+        return name or account_at(self.network_of(address))
 
     def usage_of_account(self, account: str) -> Usage:
         """Return the counters of an account, which exist only while they are in use."""
