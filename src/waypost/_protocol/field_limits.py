@@ -11,12 +11,14 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._protocol.trust_rules import JWT_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
 from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX
 
 _LENGTHS: Final = {
     "external": _limits.NOTES_CHARS_MAX,
+    "jwt": JWT_CHARS_MAX,
     "key": _limits.KEY_BYTES_MAX,
     "notes": _limits.NOTES_CHARS_MAX,
     "operations": _limits.OPERATIONS_MAX,

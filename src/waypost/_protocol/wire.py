@@ -318,6 +318,10 @@ class AgentAccount(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: NodeName
     token_hash: bytes
+    jwt: str = ""
+    """The JWT of a login, whose identity is requested instead."""
+
+    __repr__ = repr_without("jwt")
 
 
 class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):

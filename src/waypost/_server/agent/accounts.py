@@ -41,7 +41,8 @@ class Accounts:
         self._unknown: dict[bytes, float] = {}
         """The time until which each unconfirmed token is not looked up again, oldest first."""
         self._lookups: dict[bytes, asyncio.Task[None]] = {}
-        self._slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))
+        self.slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))
+        """The lookups in flight, by sender."""
 
     def of(self, request: Request) -> str:
         """Return the identity of a request's token if it is known, or else the sender's account."""
@@ -69,11 +70,11 @@ class Accounts:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._slots.take(sender)
+                await self.slots.take(sender)
                 if self._is_new(token_hash) and token_hash not in self._lookups:
                     self._lookups[token_hash] = asyncio.create_task(self._learn(token_hash, sender))
                 else:
-                    self._slots.release(sender)
+                    self.slots.release(sender)
                 if token_hash in self._lookups:
                     await asyncio.wait([self._lookups[token_hash]])
 
@@ -89,7 +90,7 @@ class Accounts:
                 self.remember(token_hash, await self._look_up(token_hash))
         finally:
             del self._lookups[token_hash]
-            self._slots.release(sender)
+            self.slots.release(sender)
         if token_hash not in self._known:
             self._unknown.pop(token_hash, None)
             self._unknown[token_hash] = time.monotonic() + UNKNOWN_S

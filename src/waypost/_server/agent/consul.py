@@ -34,11 +34,13 @@ from waypost._server.agent.forwarding import (
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._server.agent.session import AgentSession
 from waypost._server.agent.tunnels import (
+    IDLE_MAX,
     NO_TOKEN,
     NotSent,
     Request,
     is_outage,
 )
+from waypost._server.api.consul.acl import jwt_in
 from waypost._server.api.consul.errors import PLAIN, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import canonical_path
@@ -62,6 +64,8 @@ REQUESTS_MAX: Final = 2_048
 """The number of other requests in progress, which is only reached while an outage holds them."""
 ACCOUNT_S: Final = 0.25
 """How long a request with a new token waits for its account, which leaves time to use the cache."""
+CROWDED: Final = IDLE_MAX
+"""The number of requests of one address from which another one may have to wait for a handshake."""
 _FILES_SHARE: Final = 4
 """The divisor of the open-file limit that caps the blocking queries. Each needs two files."""
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
@@ -151,20 +155,32 @@ class ConsulProxy:
             http.client.info.count_toward_account(account)
         request = msgspec.structs.replace(request, body=await read_body(http))
         limit = self._blocking if method == "GET" and is_blocking_query(query) else self._requests
-        ACCOUNT.set(account := await self._admit(request, limit))
+        request = await self._identified(path, request, limit)
+        ACCOUNT.set(account := self._admit(request, limit))
         try:
             return await self._handle(http, request, query)
         finally:
             limit.add(account, -1)
 
-    async def _admit(self, request: Request, limit: SharedLimit) -> str:
+    async def _identified(self, path: str, request: Request, limit: SharedLimit) -> Request:
+        """Find the identity of a new token or a JWT, if other clients keep its address busy."""
+        session = self._session
+        account = session.accounts.of(request)
+        is_crowded = limit.held(account) >= CROWDED or not limit.room(account)
+        if session.tunnels is None or not is_crowded:
+            return request
+        await session.accounts.confirm(request, forwarding.HOLD_S)
+        if path == "/v1/acl/login" and is_address(session.accounts.of(request)):
+            ACCOUNT.set(account)
+            await pause(Priority.INPUT)
+            if jwt := jwt_in(request.body):
+                sender = await session.account_of_login(jwt, account, forwarding.HOLD_S)
+                return msgspec.structs.replace(request, sender=sender)
+        return request
+
+    def _admit(self, request: Request, limit: SharedLimit) -> str:
         """Count a request toward its account and return that, or raise ``Overloaded``."""
-        accounts = self._session.accounts
-        if self._session.tunnels is not None and not limit.room(accounts.of(request)):
-            await accounts.confirm(
-                request, forwarding.HOLD_S
-            )  # Other clients may share its address.
-        if not limit.room(account := accounts.of(request)):
+        if not limit.room(account := self._session.accounts.of(request)):
             raise Overloaded(
                 f"This agent has too many requests of {describe(account)} in progress. Retry "
                 "later, or send fewer at a time."

@@ -222,9 +222,16 @@ class AgentSession:
     def _has_pending(self, token: str | None = None) -> bool:
         return self._journal.has_pending(sha256_of(self.default_token()), token)
 
-    async def _account_of(self, token_hash: bytes) -> str:
-        request = wire.encode(wire.AgentAccount(self.name, token_hash))
+    async def _account_of(self, token_hash: bytes, jwt: str = "") -> str:
+        request = wire.encode(wire.AgentAccount(self.name, token_hash, jwt))
         return wire.decode_text(await self._link.request(wire.AGENT_ACCOUNT, request))
+
+    async def account_of_login(self, jwt: str, sender: str, timeout_s: float) -> str:
+        """Return the identity that a JWT would log in as, or else the account of its sender."""
+        with contextlib.suppress(TimeoutError, WaypostError):
+            async with asyncio.timeout(timeout_s), self.accounts.slots.hold(sender):
+                return await self._account_of(b"", jwt) or sender
+        return sender
 
     def new_link(self) -> Link:
         """Return another connection to the current node, which follows a failover."""

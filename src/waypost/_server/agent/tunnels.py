@@ -69,7 +69,7 @@ class Request(msgspec.Struct, frozen=True):
     body: bytes = b""
     headers: Headers = []
     sender: str = ""
-    """The account of the client's address, which applies unless a node has confirmed the token."""
+    """The account unless a node has confirmed the token: that of a valid JWT, or of the address."""
 
     __repr__ = repr_without("token", "body")
 

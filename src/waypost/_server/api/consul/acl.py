@@ -3,6 +3,7 @@
 The name of the auth method is ignored, because the JWT's claims select the trust rule.
 """
 
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -16,7 +17,7 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.features.access.workload_logins import current_workload
 from waypost._server.features.container import Features
-from waypost.errors import repr_without
+from waypost.errors import WaypostError, repr_without
 
 _BODY_BYTES_MAX: Final = 8 << 10
 """The maximum size of a login request. It is small because the client is unauthenticated."""
@@ -26,6 +27,13 @@ class _Login(msgspec.Struct):
     bearertoken: str = ""
 
     __repr__ = repr_without("bearertoken")
+
+
+def jwt_in(body: bytes) -> str:
+    """Return the JWT in the body of a login, or "" if the body is invalid."""
+    with suppress(WaypostError):
+        return decode(body, _Login).bearertoken if len(body) <= _BODY_BYTES_MAX else ""
+    return ""
 
 
 async def log_in(call: Call) -> BufferedResponse:

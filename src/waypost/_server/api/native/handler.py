@@ -395,20 +395,29 @@ class RequestHandler:
         elif kind == wire.AGENT_ACCOUNT:
             request = _bounded(wire.decode_agent_account(body))
             self._require(kind, RUN_AGENT, request.name)
-            account = self._node.catalog.identities.by_token_hash.get(request.token_hash, "")
-            self._connection.send(wire.PIECE, frame_id, wire.encode(account))
+            if request.jwt:
+                issuers = self._features.workload_logins.issuers
+                self._respond_to_anyone(frame_id, partial(issuers.identity_of, request.jwt), body)
+            else:
+                account = self._node.catalog.identities.by_token_hash.get(request.token_hash, "")
+                self._connection.send(wire.PIECE, frame_id, wire.encode(account))
         else:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
             answer = partial(self._agent_apis.answer_dns, query, self._client_address)
-            # Anyone can send queries to an agent, so they must not use up the agent's limits.
-            sender = self._registry.connection_tracker.enter("dns", self._client_address)
-            try:
-                task = self._respond_later(frame_id, wire.PIECE, answer, len(body), holder=sender)
-            except Overloaded:
-                sender.leave()
-                raise
-            task.add_done_callback(lambda _: sender.leave())
+            self._respond_to_anyone(frame_id, answer, body)
+
+    def _respond_to_anyone(
+        self, frame_id: int, work: Callable[[], Coroutine[Any, Any, object]], body: bytes
+    ) -> None:
+        """Respond to a request that anyone can cause on an agent, outside the agent's limits."""
+        sender = self._registry.connection_tracker.enter("dns", self._client_address)
+        try:
+            task = self._respond_later(frame_id, wire.PIECE, work, len(body), holder=sender)
+        except Overloaded:
+            sender.leave()
+            raise
+        task.add_done_callback(lambda _: sender.leave())
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
         service, rounds = validate_service(load.service), self._features.load_rounds

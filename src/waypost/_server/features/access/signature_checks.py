@@ -1,9 +1,9 @@
-"""Limit the CPU time that the signatures of JWTs take, without refusing valid JWTs.
+"""Slow down the senders of invalid JWTs, without delaying valid JWTs.
 
 Only its signature tells a valid JWT from a forged one, and both may come from the same proxy or
-agent. Any limit on failures would therefore let a forger block the logins at its address. The
-checks wait for their turn instead, so a flood delays those logins, and hardly delays any others.
-A login that has no room to wait is checked at once (see ``trusted_issuers``).
+agent. Any limit on failures would therefore let a forger block the logins at its address. Each
+JWT is therefore checked once without waiting (see ``trusted_issuers``). Only a JWT that fails waits
+here for the further checks, which try new keys and find the reason for a refusal.
 """
 
 import asyncio

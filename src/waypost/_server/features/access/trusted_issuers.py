@@ -31,6 +31,7 @@ from waypost._server.features.access.signature_checks import InTurn, SignatureCh
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.scheduler import Priority
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class TrustedIssuers:
             Overloaded: The account ``sender`` has too many logins in progress, and no cached key
                 has signed the JWT.
         """
-        if not self._checks.has_room(sender) and (accepted := self._accepted_at_once(text)):
+        if accepted := await self._accepted_at_once(text):
             return accepted
         with self._checks.login(sender) as in_turn:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
@@ -108,10 +109,15 @@ class TrustedIssuers:
                 raise await self._no_rule(login, min(misses, key=NearMiss.distance, default=None))
             return await self._choose(login, _one_per_source(login.payload, candidates))
 
-    def _accepted_at_once(self, text: str) -> Choice | None:
-        """Verify a JWT that has no room to wait, with at most one check for each source of keys.
+    async def identity_of(self, text: str) -> str:
+        """Return the identity that a JWT would log in as, or "" if no cached key accepts it."""
+        accepted = await self._accepted_at_once(text)
+        return f"{accepted[1].name}@{accepted[0].name}" if accepted else ""
 
-        A forger could otherwise block the logins at its address by keeping the queue full. The
+    async def _accepted_at_once(self, text: str) -> Choice | None:
+        """Verify a JWT without the queue, with at most one check for each source of keys.
+
+        A forger could otherwise delay or block the logins at its address by filling the queue. The
         time counts toward the sender's turn in the scheduler, like that of any other request.
         """
         if not self._issuers:  # The libraries may not be imported yet.
@@ -124,6 +130,7 @@ class TrustedIssuers:
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
                 if payload.get("iss") != rule.issuer or not _has_audience(payload, rule.audience):
                     continue
+                await pause(Priority.INPUT)
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
                 if isinstance(match, Match):
                     candidates.append((rule, match))

@@ -20,6 +20,7 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
+from tests.support.agents import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.secured import (
@@ -51,6 +52,7 @@ from waypost._protocol.credentials import SECRET_BYTES
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Credential, Grants, Identity, Quota, sha256_of, token_of
 from waypost._protocol.trust_rules import TrustRule
+from waypost._server.agent import consul
 from waypost._server.app import Server
 from waypost._server.catalog import identities
 from waypost._server.catalog.apply import apply_entry
@@ -556,6 +558,47 @@ async def test_full_queue_admits_only_valid_first_logins(
     for text in "x", signed(OTHER_KEY), signed(exp=1), signed(aud="x"), signed(sub="x"):
         with pytest.raises(Overloaded):
             await verify(text, account_at("127.0.0.1"))
+
+
+async def test_valid_login_does_not_wait_behind_forged_ones(node: Server, rule: TrustRule) -> None:
+    await administer(node, "trust", rule=rule)
+    trusted, sender = node.features.workload_logins.issuers, account_at("127.0.0.1")
+    trusted._checks._paid_until_s = asyncio.get_running_loop().time() + 3_600
+    forged = asyncio.create_task(trusted.verify(signed(OTHER_KEY), sender))
+    await wait_until(lambda: trusted._checks._queue, "the forged JWT waits")
+
+    async with asyncio.timeout(30):
+        assert (await trusted.verify(signed(), sender))[0].name == "prod"
+    forged.cancel()
+
+
+@pytest.mark.parametrize("capacity", [4, 64], ids=["full", "crowded"])
+async def test_forged_logins_on_an_agent_do_not_hold_up_valid_ones(
+    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch, capacity: int
+) -> None:
+    await administer(node, "trust", rule=rule)
+    monkeypatch.setattr(consul, "REQUESTS_MAX", capacity)
+    monkeypatch.setattr(consul, "CROWDED", 1)
+    async with running(
+        connection_string_for(node, await allow(node, "m1", agent=("m1",)))
+    ) as agent:
+        await agent.wait_for_sync()
+        checks, tunnels = node.features.workload_logins.issuers._checks, agent.agent.session.tunnels
+        assert tunnels is not None
+        checks._paid_until_s = asyncio.get_running_loop().time() + 3_600
+        post, forged = partial(agent.client.post, "acl/login"), {"BearerToken": signed(OTHER_KEY)}
+        waiting = asyncio.create_task(post(json=forged))
+        await wait_until(lambda: checks._queue, "the forged JWT waits")
+        tunnels._opening._limit.add(account_at("127.0.0.1"), 4)  # The address's handshakes.
+
+        response = await post(json={"BearerToken": signed(padding="x" * 2_000)})
+
+        assert response.status_code == 200, response.text
+        if capacity == 4:
+            assert "the address 127.0.0.1" in (await post(json=forged)).text
+        checks._paid_until_s = 0
+        checks._run()
+        assert "not signed" in (await waiting).text
 
 
 @pytest.mark.parametrize("fault", ["stale", "missing", "binary", "no keys"])
