@@ -358,6 +358,8 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     over_tcp: bool
     digest: bytes = b""
     """The digest of the agent's copy of the answer."""
+    may_forward: bool = True
+    """False if the node must not wait for an upstream server."""
 
 
 class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -370,7 +372,9 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     copy: bytes = b""
     """The complete answer, or b"" if the agent has it or no CNAME target could be resolved."""
     owner: str = ""
-    """With a ``copy``, the identity that has registered the service, or "" if none has."""
+    """With ``copy`` or ``needs_upstream``, the identity that has registered the service, or ""."""
+    needs_upstream: bool = False
+    """True if there is no reply, because the query must be repeated with ``may_forward``."""
 
 
 class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -183,6 +183,16 @@ def test_one_address_leaves_forwarded_dns_queries_for_others() -> None:
     assert forwarder.reserve("127.0.0.10")
 
 
+def test_slow_host_names_of_a_tenant_leave_forwarded_queries_at_the_same_address() -> None:
+    forwarder = Forwarder([])
+    for number in range(AT_ONCE_MAX):
+        forwarder.reserve("127.0.0.9", f"job-{number}@ci")
+
+    assert not forwarder.reserve("127.0.0.9", "another@ci")
+    assert forwarder.reserve("127.0.0.9", "web")
+    assert forwarder.reserve("127.0.0.9")
+
+
 @pytest.fixture
 def four_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking_queries, "WAITING_MAX", 4)

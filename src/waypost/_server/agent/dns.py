@@ -4,8 +4,9 @@ The node answers as it would on its own DNS port. If it does not answer in time,
 a reply from its copy of the latest answer, which RFC 8767 calls serving stale data. For an external
 name, it repeats the latest reply to the same query.
 
-A query for an external name can wait for an upstream server, and anyone can send one. Such queries
-therefore have their own connection and limits, which the registry's names do not depend on.
+A query can wait for an upstream server if its name is external, or if a tenant has registered a
+host name. The node first only reports that, and the agent repeats the query in another queue. The
+queue for host names is divided among their owners, because all tenants send from one address.
 """
 
 import asyncio
@@ -46,7 +47,6 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
-from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
@@ -58,7 +58,7 @@ from waypost.errors import Unavailable, WaypostError
 TIMEOUT_S: Final = 4.5
 """How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s."""
 AT_ONCE_MAX: Final = 1_024
-"""The number of queries that may wait for the node, for internal and for external names each."""
+"""The number of queries that may wait for the node, in each of the three queues."""
 SENT_MAX: Final = 240
 """The number of those that are in flight. A node allows 256 slow requests per connection."""
 QUERY_BYTES_MAX: Final = 1_232
@@ -68,9 +68,8 @@ READING_S: Final = 0.02
 
 The socket's queue is shared by all clients, so queries must quickly move to per-account queues.
 """
-_DOMAINS: Final = [(each.encode(),) for each in DOMAINS]
 _REFRESHES: Final = account_at("")
-"""The account of the agent's own queries. ``SENT_MAX`` holds only if no query has a tenant."""
+"""The account of the agent's own queries. It has no tenant, so ``SENT_MAX`` covers it too."""
 _DIGEST: Final = b"digest"
 """The header of an entry whose body is an ``AnswerCopy``. Other entries contain a reply."""
 
@@ -78,13 +77,16 @@ _DIGEST: Final = b"digest"
 class _Queue:
     """The queries that share one connection to the node."""
 
-    def __init__(self, link: Link, priority: Priority) -> None:
-        self.waiting = SharedLimit(per_tenant=AT_ONCE_MAX)
-        self._slots = Slots(SharedLimit(per_tenant=SENT_MAX))
+    def __init__(self, link: Link, priority: Priority, *, has_tenants: bool = False) -> None:
+        self.waiting, sent = (
+            SharedLimit(limit) if has_tenants else SharedLimit(per_tenant=limit)
+            for limit in (AT_ONCE_MAX, SENT_MAX)
+        )
+        self._slots = Slots(sent)
         self.priority = priority
         self._link = link
 
-    async def send(self, account: str, request: bytes) -> bytes:
+    async def send(self, account: str, query: wire.AgentQuery) -> wire.AgentReply:
         """Return the node's response. A canceled query keeps its slot, as it does on the node."""
 
         def end(_: object) -> None:
@@ -93,11 +95,38 @@ class _Queue:
                 task.exception()  # No client may be waiting for the error.
 
         await self._slots.take(account)
-        task = asyncio.create_task(self._link.request(wire.AGENT_DNS, request))
+        task = asyncio.create_task(self._link.request(wire.AGENT_DNS, wire.encode(query)))
         task.add_done_callback(end)
         await asyncio.wait([task])
         await pause(self.priority)  # Many responses arrive together, and each may have a copy.
-        return task.result()
+        return wire.decode_agent_reply(task.result())
+
+
+class _Place:
+    """The queue in which a client's query counts as waiting."""
+
+    def __init__(self, queue: _Queue, account: str) -> None:
+        self.queue, self.account = queue, account
+        self._is_counted = False
+
+    def take(self) -> bool:
+        """Count the query and return True, unless its account has no room."""
+        self._is_counted = self.queue.waiting.take(self.account)
+        return self._is_counted
+
+    def move(self, queue: _Queue, account: str) -> bool:
+        """Change the queue and return True, unless the account has no room there."""
+        if not queue.waiting.room(account):
+            return False
+        was_counted = self._is_counted  # A late request or a refresh has no waiting client.
+        self.leave()
+        self.queue, self.account = queue, account
+        return not was_counted or self.take()
+
+    def leave(self) -> None:
+        if self._is_counted:
+            self.queue.waiting.add(self.account, -1)
+        self._is_counted = False
 
 
 class DnsProxy:
@@ -109,6 +138,7 @@ class DnsProxy:
         self._session = session
         self._internal = _Queue(session.new_link(), Priority.INPUT)
         self._external = _Queue(session.new_link(), Priority.BULK)
+        self._host_names = _Queue(session.new_link(), Priority.BULK, has_tenants=True)
         self._connection_tracker = connection_tracker
         self._counts = DnsMetrics()
         self._lookups = lookups
@@ -169,31 +199,26 @@ class DnsProxy:
             data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
             question = structs.replace(question, flags=question.flags & ~RD)
         account = account_at(self._connection_tracker.network_of(client[0]))
-        queue = self._queue_of(question)
-        waiting = queue.waiting
-        if not waiting.room(account) or len(data) > QUERY_BYTES_MAX:
+        place = _Place(self._internal, account)
+        if len(data) > QUERY_BYTES_MAX or not place.take():
             send(self._cached_reply(data, question, over_tcp))
             return
 
         async def answer() -> None:
             ACCOUNT.set(account)
-            await pause(queue.priority)
-            send(await self._reply(data, question, account, over_tcp))
+            await pause(place.queue.priority)
+            send(await self._reply(data, question, account, place, over_tcp))
 
-        waiting.add(account)
         task = asyncio.get_running_loop().create_task(answer())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: waiting.add(account, -1))
+        task.add_done_callback(lambda _: place.leave())
 
-    def _queue_of(self, question: Question) -> _Queue:
-        # A copied answer shows that the name is in a domain that the nodes were configured with.
-        is_copied = self._lookups.cache.get(_keys(question, over_tcp=False)[0]) is not None
-        return self._internal if is_copied or question.labels[-1:] in _DOMAINS else self._external
-
-    async def _reply(self, data: bytes, question: Question, account: str, over_tcp: bool) -> bytes:
+    async def _reply(
+        self, data: bytes, question: Question, account: str, place: _Place, over_tcp: bool
+    ) -> bytes:
         cached = self._find(question, over_tcp)
-        fetch = partial(self._fetch, data, question, account, over_tcp, cached)
+        fetch = partial(self._fetch, data, question, account, place, over_tcp, cached)
         reply = None
         with contextlib.suppress(TimeoutError, WaypostError):
             if cached is not None:
@@ -209,17 +234,24 @@ class DnsProxy:
                         reply = await fetch()  # A failover has closed the query's connection.
         if reply:
             return reply
-        await pause(self._queue_of(question).priority)  # Many queries time out together.
+        await pause(place.queue.priority)  # Many queries time out together.
         return self._cached_reply(data, question, over_tcp)
 
     async def refresh(self, entry: Entry) -> None:
         """Replace a cached answer with the current one."""
         question = read_query(entry.request)
         assert isinstance(question, Question)
-        await self._fetch(entry.request, question, _REFRESHES, over_tcp=False, cached=None)
+        place = _Place(self._internal, _REFRESHES)
+        await self._fetch(entry.request, question, _REFRESHES, place, over_tcp=False, cached=None)
 
     async def _fetch(
-        self, data: bytes, question: Question, account: str, over_tcp: bool, cached: Entry | None
+        self,
+        data: bytes,
+        question: Question,
+        account: str,
+        place: _Place,
+        over_tcp: bool,
+        cached: Entry | None,
     ) -> bytes | None:
         """Return the node's reply and cache its answer, or return None to use the cache."""
         session, lookups = self._session, self._lookups
@@ -227,8 +259,13 @@ class DnsProxy:
             return None
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster, is_current = connection.welcome.cluster, session.has_current_node
-        request = wire.encode(wire.AgentQuery(session.name, data, over_tcp, digest))
-        response = wire.decode_agent_reply(await self._queue_of(question).send(account, request))
+        query = partial(wire.AgentQuery, session.name, data, over_tcp, digest)
+        response = await self._internal.send(account, query(may_forward=False))
+        if response.needs_upstream:
+            queue = self._host_names if response.owner else self._external
+            if not place.move(queue, response.owner or account):
+                return None
+            response = await queue.send(place.account, query(may_forward=True))
         code = response.reply[3] & 0xF
         if code == SERVFAIL:
             return None

@@ -11,7 +11,8 @@ from typing import Any
 
 import httpx2
 import pytest
-from dns.message import make_query
+from dns.message import from_wire, make_query, make_response
+from dns.rrset import from_text
 
 from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server, secured_config
@@ -35,7 +36,8 @@ from waypost._server.agent import (
 )
 from waypost._server.agent.replay import LOGGED_MAX
 from waypost._server.agent.tunnels import NotSent, Request
-from waypost._server.api.dns import datagrams
+from waypost._server.api.dns import datagrams, forwarder
+from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -464,6 +466,8 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
 
     async def hang(self: AgentListeners, request: wire.AgentQuery, sender: str) -> wire.AgentReply:
         if b"invalid" in request.query:
+            if not request.may_forward:
+                return wire.AgentReply(b"", needs_upstream=True)
             waiting.append(request.query)
             await asyncio.Event().wait()
         return await answer(self, request, sender)
@@ -486,6 +490,44 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
         await wait_until(lambda: agent.agent.session._state_mark > mark, "a heartbeat succeeds")
         for task in flood:
             task.cancel()
+
+
+@pytest.mark.parametrize("slow", ["other.service.{}", "slow.invalid"])
+@pytest.mark.parametrize("domain", ["consul", "corp"])
+async def test_slow_upstream_names_do_not_fail_the_services_of_other_tenants(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str, domain: str
+) -> None:
+    async def forward(_: object, data: bytes, *_end: int, **_options: bool) -> bytes:
+        if b"slow" in data:
+            waiting.append(data)
+            await asyncio.Event().wait()
+        reply = make_response(from_wire(data), recursion_available=True)
+        reply.answer.append(from_text(reply.question[0].name, 60, "IN", "A", "127.0.0.9"))
+        return reply.to_wire()
+
+    waiting = list[bytes]()
+    monkeypatch.setattr(forwarder.Forwarder, "forward", forward)
+    monkeypatch.setattr(dns, "AT_ONCE_MAX", 4)
+    monkeypatch.setattr(dns, "TIMEOUT_S", 60)
+    settings = DnsSettings(domains=(domain,), forward=(("127.0.0.1", 1),))
+    async with running_server(secured_config(tmp_path), dns_port=0, dns=settings) as server:
+        own = connection_string_for(server, await allow(server, "m1", agent=("m1",)))
+        async with running(own) as agent:
+            await agent.wait_for_sync()
+            for name, host in (
+                ("other", "slow.invalid"),
+                ("web", "web.invalid"),
+                ("db", "127.0.0.2"),
+            ):
+                await agent.register(name, token=await allow(server, name), Address=host)
+            flood = [asyncio.create_task(agent.lookup(slow.format(domain))) for _ in range(2)]
+            await wait_until(lambda: len(waiting) == 2, "the queries wait upstream")
+
+            assert await agent.lookup(slow.format(domain)) == "SERVFAIL"
+            assert await agent.lookup(f"db.service.{domain}") == ["127.0.0.2"]
+            assert "127.0.0.9" in await agent.lookup(f"web.service.{domain}")
+            for task in flood:
+                task.cancel()
 
 
 @pytest.mark.parametrize("name", ["n{}.service.consul", "7f0000{:02x}.addr.dc1.consul"])

@@ -37,7 +37,7 @@ from waypost._server.api.dns.message import (
     A,
     write_record,
 )
-from waypost._server.tenants import SharedLimit, account_at
+from waypost._server.tenants import SharedLimit, account_at, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
@@ -49,7 +49,7 @@ WAIT_S: Final = 2.0
 Clients that use glibc time out after 5 seconds by default, which leaves time to try two servers.
 """
 AT_ONCE_MAX: Final = 1_024
-"""The maximum number of concurrent forwarded queries, of which one network gets at most half.
+"""The maximum number of concurrent forwarded queries, which the networks share.
 
 Each query opens a socket, so the limit prevents the node from running out of file descriptors.
 """
@@ -65,9 +65,15 @@ class Forwarder:
         self._servers = servers
         self._waiting = SharedLimit(AT_ONCE_MAX)
 
-    def reserve(self, sender: str) -> Callable[[], None] | None:
-        """Count a query, and return the function that ends it, or None if there is no room."""
-        account = account_at(network_of(sender), is_tenant=True)
+    def reserve(self, sender: str, owner: str = "") -> Callable[[], None] | None:
+        """Count a query, and return the function that ends it, or None if there is no room.
+
+        ``owner`` has registered the host name that the query resolves, and may have chosen a slow
+        one. A network has a second share for such queries, whose subjects are the owners' tenants.
+        """
+        account = account_at(network := network_of(sender), is_tenant=True)
+        if owner:
+            account = f"{tenant_of(owner).replace('@', '+')}@{network}"
         return partial(self._waiting.add, account, -1) if self._waiting.take(account) else None
 
     async def forward(

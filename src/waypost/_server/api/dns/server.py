@@ -228,6 +228,8 @@ class DnsServer:
         data, over_tcp, revision = request.query, request.over_tcp, self._registry.node.revision
         reply = about = self._replies.reply(data, over_tcp)
         if isinstance(reply, Question | Alias):
+            if not request.may_forward and self._forwarder_for(reply, sender):
+                return AgentReply(b"", owner=self._owner_of_target(reply), needs_upstream=True)
             replies = asyncio.Queue[bytes]()
             self._forward(data, reply, (sender,), replies.put_nowait, over_tcp=over_tcp)
             reply = await replies.get()
@@ -257,6 +259,14 @@ class DnsServer:
         keys = ((name, each) for name in services for each in catalog.service(name) or ())
         return next(map(catalog.owners.owner_of, keys), "")
 
+    def _owner_of_target(self, about: Question | Alias) -> str:
+        return self._owner_of(about.answer.services) if isinstance(about, Alias) else ""
+
+    def _forwarder_for(self, about: Question | Alias, sender: str) -> Forwarder | None:
+        """Return the forwarder, or None if a query must not go upstream."""
+        question = about.question if isinstance(about, Alias) else about
+        return self._forwarder if question.wants_recursion and may_forward_for(sender) else None
+
     async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
         """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
         forwarder, targets = self._forwarder, dict[bytes, list[bytes]]()
@@ -264,7 +274,7 @@ class DnsServer:
         async def resolve(record: bytes) -> None:
             if forwarder is None or not may_forward_for(sender):
                 return
-            if (release := forwarder.reserve(sender)) is None:
+            if (release := forwarder.reserve(sender, self._owner_of_target(chosen))) is None:
                 return
             alias = Alias(chosen.question, record, chosen.answer)
             query = write_question(alias.target, alias.question.kind)
@@ -289,14 +299,13 @@ class DnsServer:
         over_tcp: bool = False,
     ) -> None:
         """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
-        forwarder = self._forwarder
         question = about.question if isinstance(about, Alias) else about
-        if forwarder is None or not question.wants_recursion or not may_forward_for(sender[0]):
+        if (forwarder := self._forwarder_for(about, sender[0])) is None:
             if isinstance(about, Alias):
                 send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
-        elif (release := forwarder.reserve(sender[0])) is None:
+        elif (release := forwarder.reserve(sender[0], self._owner_of_target(about))) is None:
             send(self._replies.refuse(data, question, SERVFAIL))
         else:
             self._counts.forwarded += 1
