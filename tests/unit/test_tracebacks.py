@@ -1,6 +1,7 @@
 """A client that can trigger a bug cannot fill the log of a node or an agent."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,8 @@ from waypost._cli.serve import log
 def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[str] = []
     monkeypatch.setattr(log, "write_now", lambda line: lines.append(line) is None)
+    now_s = 0.0
+    monkeypatch.setattr(log, "time", SimpleNamespace(monotonic=lambda: now_s))
     logger = logging.Logger("test")  # noqa: LOG001
     logger.addHandler(log.Unhindered())
 
@@ -22,7 +25,7 @@ def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.Monk
     for number in range(5):
         fail(KeyError(number))
     fail(ValueError())
-    monkeypatch.setattr(log, "TRACEBACK_EVERY_S", 0)
+    now_s += log.TRACEBACK_EVERY_S
     fail(KeyError())
 
     assert ["KeyError" in line for line in lines] == [True, False, True]

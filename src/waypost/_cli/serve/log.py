@@ -7,7 +7,6 @@ there until the pipe is read.
 
 import copy
 import logging
-import math
 import os
 import select
 import time
@@ -16,6 +15,7 @@ from traceback import walk_tb
 from typing import Final
 
 from waypost._cli.terminal import is_writable, visible
+from waypost._log_limit import LogLimit
 from waypost.errors import redacted
 
 _LEVELS: Final = (logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG)
@@ -52,8 +52,7 @@ class Unhindered(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self._dropped = 0
-        self._tracebacks: dict[tuple[object, ...], tuple[float, int]] = {}
-        """When each bug was last logged, and how often it has occurred since."""
+        self._tracebacks = LogLimit(1, TRACEBACK_EVERY_S)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write the record, unless it repeats a traceback or stderr is not ready."""
@@ -61,12 +60,10 @@ class Unhindered(logging.Handler):
         if record.exc_info:
             kind, _, traceback = record.exc_info
             places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(traceback)]
-            bug, now_s = (record.pathname, record.lineno, kind, *places[-1:]), time.monotonic()
-            logged_s, repeats = self._tracebacks.get(bug, (-math.inf, 0))
-            if now_s - logged_s < TRACEBACK_EVERY_S:
-                self._tracebacks[bug] = logged_s, repeats + 1
+            bug = record.pathname, record.lineno, kind, *places[-1:]
+            repeats = self._tracebacks.omitted(bug)
+            if not self._tracebacks.admit(bug, time.monotonic()):
                 return
-            self._tracebacks[bug] = now_s, 0
         if repeats:  # The count precedes the traceback, because a long line is cut off.
             record = copy.copy(record)
             record.msg = f"{record.msg} ({repeats} repetitions were not logged.)"

@@ -7,10 +7,10 @@ token, so a tenant that is refused or throttled delays nobody else.
 import asyncio
 import logging
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from waypost._log_limit import LogLimit
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.accounts import Accounts
@@ -57,7 +57,7 @@ class Replay:
         self._listed, self._listed_mark = AgentEntries([], {}, {}), 0
         self._held: dict[str, tuple[float, int]] = {}
         """The tokens that wait until a time, and for a listing from after a journal position."""
-        self._logged, self._logged_minute = Counter[str](), 0
+        self._rejections = LogLimit(LOGGED_MAX, 60)
 
     def resume(self, listed: AgentEntries, mark: int) -> None:
         """Continue, now that the journal was compared with a listing from position ``mark``."""
@@ -132,12 +132,9 @@ class Replay:
         return None
 
     def _log_rejection(self, entry: Entry, why: str) -> None:
-        if (minute := int(time.monotonic() // 60)) != self._logged_minute:
-            self._logged, self._logged_minute = Counter[str](), minute
-        self._logged[tenant := tenant_of(entry.account)] += 1
-        if self._logged[tenant] <= LOGGED_MAX:
+        if self._rejections.admit(tenant := tenant_of(entry.account), time.monotonic()):
             log.error(
                 "The registry rejected the saved %s %.200r. %.500s", entry.kind, entry.id, why
             )
-        elif self._logged[tenant] == LOGGED_MAX + 1:
+        elif self._rejections.omitted(tenant) == 1:
             log.error("Further rejections for %s in this minute are not logged.", describe(tenant))

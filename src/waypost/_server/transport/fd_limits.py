@@ -14,6 +14,8 @@ import sys
 import time
 from typing import Final
 
+from waypost._log_limit import LogLimit
+
 log = logging.getLogger("waypost.server")
 
 RESERVE_SHARE: Final = 8
@@ -76,7 +78,7 @@ class Files:
         self.max = files_max()
         self.refused = {"native": 0, "http": 0, "dns": 0}
         """The number of connections rejected for lack of descriptors, by protocol."""
-        self._warned_s = -WARN_EVERY_S
+        self._warnings = LogLimit(1, WARN_EVERY_S)
 
     @property
     def for_clients(self) -> int:
@@ -88,9 +90,7 @@ class Files:
         if self._next() < self.for_clients:
             return True
         self.refused[protocol] += 1
-        now_s = time.monotonic()
-        if now_s - self._warned_s >= WARN_EVERY_S:
-            self._warned_s = now_s
+        if self._warnings.admit(None, time.monotonic()):
             log.warning(
                 "Rejecting new %s clients because file descriptors are running out (%d rejected "
                 "so far). The open-file limit is %d. Raise it with 'ulimit -n' or systemd's "

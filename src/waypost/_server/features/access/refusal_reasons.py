@@ -10,6 +10,7 @@ from itertools import takewhile
 from operator import eq
 from typing import Final, NamedTuple, cast
 
+from waypost._log_limit import LogLimit
 from waypost._protocol.claims import NAME, Claims
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.tenants import describe
@@ -22,7 +23,6 @@ LINES_PER_MINUTE: Final = 10
 
 It is enough for a person who tries out a rule.
 """
-_MINUTE_NS: Final = 60 * 10**9
 _QUOTED_CHARS_MAX: Final = 200
 """The maximum length of a quoted claim, which fits the subjects of GitHub and Nomad."""
 
@@ -71,14 +71,9 @@ class RefusalLog:
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
-        self._began_ns = clock()
-        self._logged: dict[str, set[str]] = {}
+        self._limit = LogLimit(LINES_PER_MINUTE, 60)
 
     def write(self, sender: str, reason: str, signed_for: str = "") -> None:
         """Log a new reason. Forgers cannot use up the lines of the rule ``signed_for``."""
-        if (now_ns := self._clock()) - self._began_ns >= _MINUTE_NS:
-            self._began_ns, self._logged = now_ns, {}
-        logged = self._logged.setdefault(signed_for, set())
-        if reason not in logged and len(logged) < LINES_PER_MINUTE:
-            logged.add(reason)
+        if self._limit.admit(signed_for, self._clock() / 1e9, reason):
             log.warning("Refused a JWT from %s. %s", describe(sender), reason)

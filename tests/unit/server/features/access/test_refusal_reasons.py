@@ -99,7 +99,7 @@ async def test_forgers_cannot_inject_or_displace_log_lines(
 
 
 def test_reason_is_logged_again_after_a_minute(caplog: pytest.LogCaptureFixture) -> None:
-    refusals = RefusalLog(iter(seconds * 10**9 for seconds in (0, 1, 59, 60)).__next__)
+    refusals = RefusalLog(iter(seconds * 10**9 for seconds in (0, 59, 60)).__next__)
     for _ in range(3):
         refusals.write("sender", "reason")
     assert len(caplog.messages) == 2
