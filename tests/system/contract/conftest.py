@@ -49,6 +49,14 @@ def faulty(shared_faulty: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
+def fresh(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster for one synchronous test. A shared one reports earlier tests' lost services."""
+    for cluster in _run_cluster(engine, tmp_path_factory, FAULTY):
+        yield cluster
+        assert cluster.fatal_errors == []
+
+
+@pytest.fixture
 def async_runner(request: pytest.FixtureRequest) -> Cluster:
     """Run async tests on the loop of their cluster, which is shared by the whole session."""
     return request.getfixturevalue("faulty" if "faulty" in request.fixturenames else "cluster")

@@ -191,31 +191,22 @@ async def test_index_from_an_earlier_registry_gets_current_index(
 
 @on(REPLICATED)
 def test_status_commands_exit_with_5_without_quorum(
-    faulty: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    fresh: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    name = faulty.names[0]
-    node = faulty.up[name].node
+    name = fresh.names[0]
+    node = fresh.up[name].node
     command_lines = [["status"], ["cluster", "status"]]
-    # Earlier tests let their services expire on this cluster, which stays an error for an hour.
-    current = node.problems.current
-    monkeypatch.setattr(
-        node.problems,
-        "current",
-        lambda **options: [each for each in current(**options) if each.kind != "ServiceDown"],
-    )
 
     def run(request: list[str]) -> tuple[int, str]:
-        arguments = [*request, "--server", faulty.addresses[name]]
+        arguments = [*request, "--server", fresh.addresses[name]]
         code = commands.main(arguments, "waypost", standalone_mode=False)
         return code, json.loads(capsys.readouterr().out)["unready_reason"]
 
-    # The members' health reports can still describe a fault of the previous test.
-    faulty.run(
-        wait_until(lambda: all(each.severity != "error" for each in node.problems.current()))
-    )
+    # The members' health reports can still describe their start.
+    fresh.run(wait_until(lambda: all(each.severity != "error" for each in node.problems.current())))
     assert [run(request) for request in command_lines] == [(0, "")] * len(command_lines)
-    faulty.run(faulty.cut_off(name))
-    faulty.run(wait_until(lambda: node.is_cut_off))
+    fresh.run(fresh.cut_off(name))
+    fresh.run(wait_until(lambda: node.is_cut_off))
     for request in command_lines:
         code, unready_reason = run(request)
         assert code == 5
