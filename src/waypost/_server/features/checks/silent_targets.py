@@ -48,6 +48,7 @@ class SilentTargets:
 
         Loopback has no route to lose. A refusal is more often a crash than a firewall, so it is
         doubted only for an instance with a session, which would end if the provider had crashed.
+        ``OwnedSessions.port_tested`` decides that from the way the session's connection ended.
         """
         record = (self._node.catalog.service(entry.key[0]) or {}).get(entry.key[1])
         return is_remote(check) and (not result.is_refused or bool(record and record.session))
