@@ -116,8 +116,8 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def as_added(self) -> "TrustRule":
-        """The rule without the state that the catalog adds."""
-        return msgspec.structs.replace(self, serial=0, since=0, precedents=())
+        """The rule without the state that the catalog adds, and with its claims as pairs."""
+        return msgspec.structs.replace(self, claims=self.globs, serial=0, since=0, precedents=())
 
 
 class Match(NamedTuple):

@@ -138,3 +138,12 @@ def test_unsafe_rule_is_invalid(rule: TrustRule) -> None:
 @pytest.mark.parametrize("claim", ["sub=repo:acme/*", "repository=acme/*", "repository_owner_id=1"])
 def test_public_issuer_is_accepted_with_an_owner(claim: str) -> None:
     validate_trust_rule(requiring(claim, issuer=GITHUB))
+
+
+def test_glob_of_the_subject_is_the_same_rule_as_its_pair() -> None:
+    paired = TrustRule(
+        RULE.name, RULE.issuer, RULE.audience, (("sub", "shop:{name}"),), RULE.grants
+    )
+
+    assert isinstance(RULE.claims, str)
+    assert RULE.as_added == paired

@@ -6,9 +6,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from waypost._server.agent.session import AgentSession
-from waypost._server.agent.tunnels import (
-    Request,
-)
+from waypost._server.agent.tunnels import Request
 from waypost._server.api.consul.errors import ConsulError
 
 HOLD_S: Final = 5.0
