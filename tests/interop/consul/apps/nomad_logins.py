@@ -146,7 +146,8 @@ class Site:
             lambda: [each["Status"] for each in self.request("nodes") or []] == ["ready"] * 2,
             "both clients are ready",
         )
-        self.admin(f"{trust} --issuer-ca-file {self._ca}")
+        for command in trust.splitlines():
+            self.admin(f"{command} --issuer-ca-file {self._ca}")
         self.node.run(f"{self._curl}/v1/kv/web/color -X PUT -d red")
         for name, start in ("web", task.removesuffix("}")), ("api", 'task "server" {'):
             self.server.write(f"{name}.hcl", JOB.replace("NAME", name).replace("TASK", start))
@@ -212,7 +213,7 @@ class Site:
 
     def tokens(self, job: str) -> int:
         identities = json.loads(self.admin("allow --list"))["identities"]
-        return sum(each["tokens"] for each in identities if each["name"] == f"{job}@nomad")
+        return sum(each["tokens"] for each in identities if each["name"].startswith(f"{job}@"))
 
 
 def run(site: Site, rounds: int) -> None:

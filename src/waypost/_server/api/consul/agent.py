@@ -157,7 +157,7 @@ class Agent:
 
     def _precedence(self, record: Record) -> tuple[int, ...]:
         catalog = self._call.reads.catalog
-        for_nomad = originality(catalog, record) if self.is_nomad else ()
+        for_nomad = originality(self._call.features, catalog, record) if self.is_nomad else ()
         return *for_nomad, *precedence(catalog, record)
 
     def find(self, service_id: str) -> Record | None:

@@ -11,6 +11,9 @@ The grant covers the services on one machine whose ids have Nomad's prefix, and 
   The id contains the allocation's id, so one job cannot obtain another's name in this way.
 - Nomad looks up services and checks by id, and removes the listed ids that it does not know.
   Another tenant can copy an id, so Nomad sees only one entry for each id (see ``originality``).
+- Nomad logs in for a service with a JWT that has the claim ``nomad_service``, and gives neither the
+  JWT nor the token to a task. If a trust rule requires that claim, Nomad has therefore chosen the
+  ids of all services that the rule's identities own.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -20,15 +23,18 @@ from msgspec.structs import replace
 
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import Grants, covers
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.api.consul.catalog_view import may_change
 from waypost._server.api.consul.names import qualified_id, service_id_of, shown_name
 from waypost._server.catalog.permissions import denied
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, using_principal
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
 _SERVICE_PREFIX: Final = "_nomad-task-"
+_SERVICE_CLAIM: Final = "nomad_service"
 
 
 def is_nomad_of(node: NodeName) -> bool:
@@ -42,14 +48,17 @@ def is_of_job(record: Record) -> bool:
     return service_id_of(record.instance).startswith(_SERVICE_PREFIX)
 
 
-def originality(catalog: CatalogReader, record: Record) -> tuple[bool, bool]:
+def originality(features: Features, catalog: CatalogReader, record: Record) -> tuple[bool, ...]:
     """Return a sort key that puts a service of Nomad or of a job before the copies of its id.
 
-    A job's service has the id ``_nomad-task-ALLOCATION-TASK-NAME-PORT``, which lacks a copy's name.
+    Only the owner's trust rule is evidence. Without it, prefer a service whose name is in its id,
+    which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT`` for a job.
     """
-    instance = record.instance
+    instance, stored = record.instance, features.registry.node.catalog
+    rule = stored.identities.rules.get(rule_name_of(stored.owners.owner_of(key_of(record))))
+    is_from_nomad = rule is not None and _SERVICE_CLAIM in dict(rule.globs)
     has_name = f"-{shown_name(instance)}-".lower() in service_id_of(instance).lower()
-    return not may_change(catalog, record), not (has_name and is_of_job(record))
+    return not may_change(catalog, record), not is_from_nomad, not (has_name and is_of_job(record))
 
 
 def original_check(
@@ -69,7 +78,7 @@ def original_check(
         # Nomad restarts a task whose check fails, so prefer a passing check if nothing else helps.
         record, state = pair
         is_later = (state.service, state.id) != first
-        return *originality(catalog, record), is_later, state.status != "passing"
+        return *originality(features, catalog, record), is_later, state.status != "passing"
 
     return min(found, key=order)[1] if found else None
 

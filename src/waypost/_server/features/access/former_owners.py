@@ -3,8 +3,9 @@
 Nomad may register such an instance again without its job's token (see ``api/consul/nomad.py``).
 Every node learns the owners from the log, so the two requests need not reach the same node.
 
-Any tenant can copy the id of a job's check, so the first instance to use the id stays its owner.
-The id depends on the allocation's id, so Nomad never uses it for another instance.
+Any tenant can copy the id of a job's check. If no trust rule shows which instance is from Nomad,
+the first one to use the id counts as the original. The id depends on the allocation's id, so Nomad
+never uses it for another instance.
 """
 
 import re

@@ -7,10 +7,12 @@ from typing import Any
 
 import httpx2
 import pytest
+from msgspec.structs import replace
 
 from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
+from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
 from waypost._server.app import Server
 from waypost._server.features.access import former_owners
 from waypost.errors import Invalid
@@ -24,14 +26,14 @@ class Client:
     """Sends requests to ``/v1/agent`` as one of the identities."""
 
     def __init__(self, node: Server, http: httpx2.AsyncClient, tokens: dict[str, str]) -> None:
-        self.node, self._http, self._tokens = node, http, tokens
+        self.node, self._http, self.tokens = node, http, tokens
 
     async def put(self, who: str, path: str, body: Any = None, machine: str = "m1") -> int:
-        headers = bearer(self._tokens[who]) | {"X-Waypost-Node": machine}
+        headers = bearer(self.tokens[who]) | {"X-Waypost-Node": machine}
         return (await self._http.put(path, json=body, headers=headers)).status_code
 
     async def get(self, who: str, path: str) -> Any:
-        headers = bearer(self._tokens[who]) | {"X-Waypost-Node": "m1"}
+        headers = bearer(self.tokens[who]) | {"X-Waypost-Node": "m1"}
         return (await self._http.get(path, headers=headers)).json()
 
     async def register(self, name: str, service_id: str = WEB, machine: str = "m1") -> None:
@@ -170,6 +172,29 @@ async def test_nomad_sees_and_updates_the_original_of_a_copied_id(
     more = {"Name": "more", "ServiceID": WEB, "TTL": "1h"}
     assert await client.put("nomad", "check/register", more) == 200
     assert (await client.get("nomad", "checks"))["more"]["ServiceName"] == "web"
+
+
+@pytest.mark.parametrize("checks_max", [0, 10])  # A node that has restarted knows no first owner.
+@pytest.mark.parametrize("copy_id", [WEB, "_nomad-task-2-group-group-group-http"])
+async def test_service_from_nomad_wins_against_an_earlier_copy(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copy_id: str, checks_max: int
+) -> None:
+    monkeypatch.setattr(former_owners, "CHECKS_MAX", checks_max)
+    (tmp_path / "jwks").write_text(jwks(KEY))
+    claims = (*RULE.globs, ("nomad_service", "*"))
+    rule = replace(RULE, claims=claims, jwks_file=str(tmp_path / "jwks"))
+    await administer(client.node, "trust", rule=rule)
+    login = await log_in(client.node, signed(sub="shop:web", nomad_service="web"))
+    client.tokens |= {"web": login.token, "group": await allow(client.node, "group")}
+    await client.register("group", copy_id)
+    await client.register("web")
+
+    for own, copied in ("critical", "passing"), ("passing", "critical"):
+        assert await client.put("nomad", f"check/update/{CHECK}", {"Status": own}) == 200
+        assert await client.put("group", f"check/update/{CHECK}", {"Status": copied}) == 200
+        check = (await client.get("nomad", "checks"))[CHECK]
+        assert (check["ServiceName"], check["Status"]) == ("web", own)
+        assert (await client.get("nomad", "services"))[WEB]["Service"] == "web"
 
 
 async def test_forgotten_check_id_goes_to_a_passing_check(
