@@ -5,6 +5,10 @@ are suspect, and are removed as soon as their port is known to be closed (see ``
 If the node closes the connection or crashes, the instances remain for one lease period. During that
 time the client connects to another node and registers them again.
 
+Only a request has an identity. The connection counts once toward each identity that has used it.
+Its bytes are read before their token is known, so they count toward an identity only until a
+request arrives that is not from that identity, and from then on toward the client's address.
+
 Queries and most registrations are handled without an asyncio task, which would double their cost.
 """
 
@@ -17,6 +21,7 @@ from functools import partial
 from typing import Final
 
 from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
+from waypost._protocol.identities import ANYONE
 from waypost._server.api.nacos import configs, payloads
 from waypost._server.api.nacos.catalog_view import CatalogView, HostList, page_of
 from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection, Stages
@@ -35,6 +40,7 @@ from waypost._server.catalog.permissions import session_of
 from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
+from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, origin_of
 from waypost._server.registry.metrics import Metric, metric
@@ -191,10 +197,15 @@ class ConnectedClient(GrpcConnection):
 
         There can be several, because a client may send requests before it logs in.
         """
+        self._users: dict[str, ClientInfo] = {}
+        """The share of this connection that each identity with a token holds, by name."""
+        self._is_shared = False
+        """Whether a request without the first user's identity has followed that user's login."""
         self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
         self._offered: dict[int, NacosName] = {}
         """The service of each registration that is in flight on the fast path, keyed by call."""
+        self._offered_by: dict[int, Principal | None] = {}
         self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
@@ -218,7 +229,8 @@ class ConnectedClient(GrpcConnection):
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._clients.open.discard(self)
-        self.client_info.leave()
+        for client_info in self.client_info, *self._users.values():
+            client_info.leave()
         if self._subscriber is not None:
             self._subscriber.close()
             self._subscriber = None
@@ -267,7 +279,7 @@ class ConnectedClient(GrpcConnection):
             if type(received) is payloads.Acknowledgement and received.result_code == 200:
                 self._subscriber.acknowledged(received.request_id or "")
         elif type(received) is payloads.ConnectionSetupRequest:
-            self._subscriber = Subscriber(self._clients.pusher, self)
+            self._subscriber = Subscriber(self._clients.pusher, self, self._client_info_of)
             if "Python" in (received.client_version or ""):
                 self._lease_ms = PYTHON_LEASE_MS
             # Only acknowledge the setup if the client sent an ability table. Older clients send
@@ -285,14 +297,40 @@ class ConnectedClient(GrpcConnection):
         if token == known and node.wall_ms() < ends_ms:
             return principal
         token_hash, ends_ms = token_hash_of(node, token)
-        principal = self.client_info.identify("", [token_hash] if token else [])
+        self._login, principal = ("", 0, None), None
+        try:
+            principal = self._admit(self.client_info.authenticate("", [token_hash] * bool(token)))
+        finally:
+            if self._users:
+                user = self._client_info_of(principal)
+                self._is_shared |= len(self._users) > 1 or user is self.client_info
+                self.client_info.hold_for(None if self._is_shared else principal)
+        self._login = token, ends_ms, principal
+        return principal
+
+    def _admit(self, principal: Principal | None) -> Principal | None:
+        """Count the connection toward a principal, and return the cached one for its token."""
         key = None if principal is None else principal.sha256
         if key not in self._principals and len(self._principals) >= TOKENS_MAX:
             self.send_away()
             raise Overloaded("This connection has used too many tokens. Open a new connection.")
-        principal = self._principals.setdefault(key, principal)
-        self._login = token, ends_ms, principal
-        return principal
+        if principal is None or not principal.has_token:
+            if not self._users:
+                self.client_info.count_toward(principal)
+        elif principal.identity.name not in self._users:
+            user = self._clients.registry.connection_tracker.enter(NACOS, self.client_info.address)
+            user.principal = principal
+            try:
+                user.count_toward(principal)
+            except Overloaded:
+                user.leave()
+                self.client_info.principal = None
+                raise
+            self._users[principal.identity.name] = user
+        return self._principals.setdefault(key, principal)
+
+    def _client_info_of(self, principal: Principal | None) -> ClientInfo:
+        return self._users.get(principal.identity.name if principal else "", self.client_info)
 
     def reauthorize(self) -> None:
         """Disconnect the client if its permissions have changed.
@@ -316,27 +354,32 @@ class ConnectedClient(GrpcConnection):
     # Unary calls
 
     def call_received(self, call: int, message: bytes) -> None:
-        kind = Message
+        kind, principal = Message, None
         try:
             header, body = payloads.split_payload(message)
             kind = header.kind
-            response = self._respond(call, header.read(body), header.token)
+            request = header.read(body)
+            if (response := self._respond_without_login(request)) is None:
+                principal = self._principal_of(header.token)
+                response = self._respond(call, request, principal)
         except WaypostError as error:
-            self._refuse(call, kind, error)
+            self._refuse(call, kind, error, principal)
         else:
             if response is not None:
                 self.respond(call, response)
 
-    def _respond(self, call: int, request: Message, token: str) -> bytes | None:
-        """Handle a request and return the response, or None if the response will be sent later."""
+    def _respond_without_login(self, request: Message) -> bytes | None:
+        """Return the response to a request about the connection, or None for other requests."""
         kind = type(request)
         if kind is payloads.ServerCheckRequest:
             return success(kind, connectionId=self._id, supportAbilityNegotiation=True)
         if self._subscriber is None:
             raise payloads.NotSetUp("Connection is unregistered.")
-        if kind is payloads.HealthCheckRequest:
-            return _HEALTHY
-        principal = self._principal_of(token)
+        return _HEALTHY if kind is payloads.HealthCheckRequest else None
+
+    def _respond(self, call: int, request: Message, principal: Principal | None) -> bytes | None:
+        """Handle a request and return the response, or None if the response will be sent later."""
+        kind = type(request)
         if isinstance(request, _NAMING_READS):
             hosts = self._clients.view.host_list(request.name(), principal)
             if not hosts.is_costly:
@@ -358,11 +401,14 @@ class ConnectedClient(GrpcConnection):
         self._in_flight += 1
         return None
 
-    def _refuse(self, call: int, kind: type[Message], error: WaypostError) -> None:
+    def _refuse(
+        self, call: int, kind: type[Message], error: WaypostError, principal: Principal | None
+    ) -> None:
         if isinstance(error, Unauthenticated):
             self.client_info.note_refusal(error)
         elif isinstance(error, Denied):
-            self.client_info.note("denied", kind.__name__)
+            by = ANYONE if principal is None else principal.identity.name
+            self.client_info.note("denied", kind.__name__, by=by)
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:
             # Close the connection, because the Go client only retries a failed registration after
@@ -373,7 +419,7 @@ class ConnectedClient(GrpcConnection):
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
         PRINCIPAL.set(principal)
-        ACCOUNT.set(self.client_info.account)
+        ACCOUNT.set(self._client_info_of(principal).account)
         PROTOCOL.set(NACOS)
         try:
             if isinstance(request, _NAMING_READS):
@@ -384,13 +430,14 @@ class ConnectedClient(GrpcConnection):
                 response = success(type(request), **await self._perform(request, principal))
             self.respond(call, response)
         except WaypostError as error:
-            self._refuse(call, type(request), error)
+            self._refuse(call, type(request), error, principal)
         except Exception:
             log.exception("Unexpected error while handling a Nacos request.")
             self._refuse(
                 call,
                 type(request),
                 WaypostError("Internal server error. See this node's log for details."),
+                principal,
             )
         finally:
             self._in_flight -= 1
@@ -559,7 +606,7 @@ class ConnectedClient(GrpcConnection):
             principal.require(commands)
             principal.offer(commands, self, call)
         self._writes.offers += 1
-        self._offered[call] = name
+        self._offered[call], self._offered_by[call] = name, principal
         return True
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
@@ -570,6 +617,7 @@ class ConnectedClient(GrpcConnection):
         else:
             self._in_flight -= 1
             self._offered.pop(request_id, None)
+            self._offered_by.pop(request_id, None)
             self._writes.offer_completed()
             self.respond(request_id, _REGISTERED)
 
@@ -577,7 +625,7 @@ class ConnectedClient(GrpcConnection):
         self._in_flight -= 1
         self._offered.pop(request_id, None)
         self._writes.offer_completed()
-        self._refuse(request_id, InstanceRequest, error)
+        self._refuse(request_id, InstanceRequest, error, self._offered_by.pop(request_id, None))
 
     # Sessions
 

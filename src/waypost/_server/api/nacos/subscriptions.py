@@ -16,6 +16,7 @@ from waypost._server.api.nacos.configs import key_of
 from waypost._server.api.nacos.grpc_connection import GrpcConnection
 from waypost._server.api.nacos.payloads import ConfigId, payload_of
 from waypost._server.catalog.rows import Records
+from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
@@ -66,6 +67,7 @@ class PushSubscription(ABC):
         self.size = size
         """The approximate number of bytes that the subscription's names and filters use."""
         self.usage: Usage | None = None if principal is None else principal.usage
+        self.client_info = client.client_info_of(principal)
         self.is_due = False
         self.push_id = ""
         """The id of the most recent push."""
@@ -175,8 +177,14 @@ class ConfigSubscription(PushSubscription):
 class Subscriber:
     """The subscriptions of one connection."""
 
-    def __init__(self, pusher: Pusher, connection: GrpcConnection) -> None:
+    def __init__(
+        self,
+        pusher: Pusher,
+        connection: GrpcConnection,
+        client_info_of: Callable[[Principal | None], ClientInfo],
+    ) -> None:
         self.pusher = pusher
+        self.client_info_of = client_info_of
         self._connection = connection
         self._subscriptions: dict[Hashable, PushSubscription] = {}
         self._unacknowledged: dict[str, PushSubscription] = {}
@@ -188,7 +196,7 @@ class Subscriber:
                 f"This connection has reached the limit of {WATCHES_PER_CONNECTION_MAX} "
                 "subscriptions. Cancel some of them first."
             )
-        self._connection.client_info.hold_watch(subscription.usage, subscription.size)
+        subscription.client_info.hold_watch(subscription.usage, subscription.size)
         self._subscriptions[key] = subscription
         subscription.begin()
 
@@ -197,7 +205,7 @@ class Subscriber:
             subscription.end()
             subscription.is_due = False
             self._unacknowledged.pop(subscription.push_id, None)
-            self._connection.client_info.release_watch(subscription.usage, subscription.size)
+            subscription.client_info.release_watch(subscription.usage, subscription.size)
 
     def close(self) -> None:
         for key in list(self._subscriptions):

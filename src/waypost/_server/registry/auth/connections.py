@@ -6,8 +6,8 @@ All APIs use this module, so the following rules are implemented in one place:
 - Once authentication is enforced, other machines must use TLS.
 - A connection counts toward its identity's limits, or toward its network's limits until it
   authenticates. ``holdings`` does the counting.
-- A proxy may share an HTTP or xDS connection among tenants, so there only a request or a stream has
-  an identity.
+- A proxy may share an HTTP, xDS or Nacos connection among tenants, so there only a request or a
+  stream has an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
 
 In mixed mode, ``access_warnings`` records which clients would be locked out by enforcement.
@@ -106,6 +106,18 @@ class ClientInfo(Holder):
         self.is_counted = True
         if self._held:
             self._move_held(usage)
+
+    def hold_for(self, principal: Principal | None) -> None:
+        """Count only the connection's bytes and time toward a principal, or toward its network.
+
+        Raises:
+            Overloaded: The principal or network has no room for the bytes.
+        """
+        self.principal = principal
+        self._count_for(None)
+        if self._unread is not self.usage:
+            self.note_unread(0)
+        self._move_held(self.usage)
 
     def forget(self) -> None:
         """Stop counting the connection toward anyone, because its next user may be another."""

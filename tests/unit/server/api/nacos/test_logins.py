@@ -13,6 +13,7 @@ from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.api.nacos import logins
 from waypost._server.interop.nacos.names import read_name
+from waypost._server.registry.auth import limits
 
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
@@ -60,6 +61,48 @@ async def test_connection_retains_few_tokens(nacos: NacosHarness, monkeypatch: p
     peer.token = third.token
     with pytest.raises(ConnectionResetError):
         await peer.find("shop")
+
+
+@pytest.mark.parametrize("is_secured", [True])
+@pytest.mark.parametrize("other", ["none", "invalid", "valid"])
+async def test_request_does_not_count_for_the_previous_login(
+    nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch, other: str
+):
+    peer, second = [await logged_in(nacos, name) for name in "ab"]
+    own, accounts, take = peer.token, set[str](), limits.Usage.take
+    other_token = {"none": "", "invalid": "x", "valid": second.token}[other]
+    for peer.token in own, other_token, own:
+        await peer.request("ServiceListRequest", 0 if peer.token in (own, second.token) else 403)
+
+    def record(usage: limits.Usage, what: str, *args, **options) -> None:
+        accounts.add(usage.account)
+        take(usage, what, *args, **options)
+
+    monkeypatch.setattr(limits.Usage, "take", record)
+    peer.token = "x"
+    await peer.request("ServiceListRequest", 403, padding="x" * 100_000)
+
+    assert accounts == {"127.0.0.1@*"}
+
+
+@pytest.mark.parametrize("is_secured", [True])
+async def test_connection_counts_toward_each_of_its_users(
+    nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch
+):
+    tracker = nacos.server.registry.connection_tracker
+    monkeypatch.setattr(tracker, "connection_limits", lambda _: [("connections", 1)])
+    shared = await logged_in(nacos, "a")
+    await shared.find("shop")
+    peer = await logged_in(nacos, "b")
+    peer.token, shared.token = shared.token, peer.token
+    await shared.find("shop")
+
+    await peer.request("ServiceListRequest", 503)
+    shared.transport.abort()
+    await wait_until(lambda: sum(each.protocol == "nacos" for each in tracker.present) == 1)
+    await peer.find("shop")
+    peer.transport.abort()
+    await wait_until(lambda: all(each.protocol != "nacos" for each in tracker.present))
 
 
 @pytest.mark.parametrize("is_secured", [True])
