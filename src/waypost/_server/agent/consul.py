@@ -150,12 +150,14 @@ class ConsulProxy:
         )
         accounts = self._session.accounts
         if self._session.tunnels is not None:
-            await accounts.confirm(request, ACCOUNT_S)
+            with http.held_back():  # No share limits the requests whose account is still unknown.
+                await accounts.confirm(request, ACCOUNT_S)
         if not is_address(account := accounts.of(request)):
             http.client.info.count_toward_account(account)
         request = msgspec.structs.replace(request, body=await read_body(http))
         limit = self._blocking if method == "GET" and is_blocking_query(query) else self._requests
-        request = await self._identified(path, request, limit)
+        with http.held_back():
+            request = await self._identified(path, request, limit)
         ACCOUNT.set(account := self._admit(request, limit))
         try:
             return await self._handle(http, request, query)

@@ -38,6 +38,7 @@ from waypost._server.agent.replay import LOGGED_MAX
 from waypost._server.agent.tunnels import NotSent, Request
 from waypost._server.api.dns import datagrams, forwarder
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.api.http_server import open_connections
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -397,6 +398,49 @@ def connect(sockets: contextlib.ExitStack, agent: RunningAgent, token: str, coun
     for _ in range(count):
         client = sockets.enter_context(socket.create_connection(address))
         client.sendall(f"{query}Host: localhost\r\n\r\n".encode())
+
+
+@pytest.mark.parametrize("account_s", [0, 60], ids=["crowded address", "new token"])
+async def test_requests_that_wait_for_their_account_give_way_to_new_connections(
+    start: Start, web: str, monkeypatch: pytest.MonkeyPatch, account_s: float
+) -> None:
+    async with start() as agent:
+        await agent.register("web", token=web)
+        slots = agent.agent.session.accounts.slots
+        slots._limit.add(account_at("127.0.0.1"), accounts.LOOKUPS_MAX)
+        monkeypatch.setattr(consul, "ACCOUNT_S", account_s)
+        monkeypatch.setattr(consul, "CROWDED", 0)
+        monkeypatch.setattr("waypost._server.agent.forwarding.HOLD_S", 60)
+        waiting = asyncio.create_task(agent.register("a", 429, token="invented"))
+        await wait_until(lambda: slots._waiting, "the request waits for its account")
+        monkeypatch.setattr(open_connections, "CONNECTIONS_MAX", 1)
+
+        await agent.register("web", token=web)
+
+        await waiting
+        await wait_until(lambda: not slots._waiting, "the lookup is canceled")
+
+
+async def test_request_with_a_known_token_outlasts_newer_connections(
+    start: Start, web: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hold(connection: HttpConnection) -> None:
+        deferred.append(connection)
+
+    async with start() as agent:
+        await agent.register("web", token=web)
+        deferred, resume = list[HttpConnection](), HttpConnection._continue
+        with monkeypatch.context() as busy, contextlib.ExitStack() as sockets:
+            busy.setattr(Scheduler, "has_time", lambda _: False)
+            busy.setattr(HttpConnection, "_continue", hold)
+            request = asyncio.create_task(agent.register("web", token=web))
+            await wait_until(lambda: deferred, "the request waits for its turn")
+            busy.setattr(open_connections, "CONNECTIONS_MAX", 3)
+            connect(sockets, agent, "invented", 5)
+            await wait_until(lambda: len(set(deferred)) >= 3, "the newer connections are read")
+        resume(deferred[0])
+
+        await request
 
 
 async def test_request_overtakes_the_connections_of_another_tenant(

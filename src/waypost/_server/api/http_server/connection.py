@@ -44,6 +44,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
+from waypost._server.tenants import is_address, tenant_of
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
@@ -164,7 +165,7 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(503, FULL)
             return
         self._connections.open.add(self)
-        self._note_activity()
+        self.note_activity()
         self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
@@ -234,10 +235,11 @@ class HttpConnection(asyncio.Protocol):
         self._is_discarding = True
         self.abort()
 
-    def _note_activity(self) -> None:
+    def note_activity(self) -> None:
         """Make the connection the newest idle one, unless it counts or its request is running."""
         connections, requests = self._connections, self._requests
-        is_running = requests and requests[0].is_complete and self._drained is None
+        has_begun = requests and requests[0].is_complete and not requests[0].is_held_back
+        is_running = has_begun and self._drained is None
         if self._client.info.is_counted or (is_running and not self._is_discarding):
             connections.idle.discard(self)
         elif self._operator is None and self in connections.open:
@@ -254,14 +256,14 @@ class HttpConnection(asyncio.Protocol):
                 self._refuse_input(error.message)
             else:
                 self.abort()
-        self._note_activity()
+        self.note_activity()
 
     def _forget_user(self) -> None:
         """Drop the principal and the forwarded address of the request that has ended."""
         client, info = self._client, self._client.info
         info.forget()
         info.address, info.is_exposed = client.address, client.is_exposed
-        self._note_activity()
+        self.note_activity()
 
     def abort(self) -> None:
         self.flush()
@@ -288,14 +290,17 @@ class HttpConnection(asyncio.Protocol):
             return
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
-        if not (self._parser.is_in_request or self._requests):
-            self._note_activity()  # A request that waits for its turn must not be evicted first.
+        if not (self._parser.is_in_request or self._requests or self._is_deferred):
+            self.note_activity()  # A request that waits for its turn must not be evicted first.
         self._defer()
 
     def _defer(self) -> None:
         if not self._is_deferred:
             self._is_deferred = True
-            self._scheduler.defer(self._continue, self._priority(), self._account())
+            account, idle = self._account(), self._connections.idle
+            if self in idle and account and not is_address(account):
+                idle.touch(tenant_of(account), self)  # A flood from its address must not evict it.
+            self._scheduler.defer(self._continue, self._priority(), account)
 
     def _account(self) -> str:
         """Return the account of the next request, whoever has sent the previous one."""
@@ -667,7 +672,7 @@ class HttpConnection(asyncio.Protocol):
         self.flush()
         is_whole = not (self._parser.is_in_request or is_sending)
         self._is_discarding = True
-        self._note_activity()
+        self.note_activity()
         self._parser.forget_head()
         self._stop_head_timer()
         for request in self._requests:

@@ -22,6 +22,9 @@ class EvictionOrder(Generic[_T]):
     def __len__(self) -> int:
         return len(self._keys)
 
+    def __contains__(self, item: _T) -> bool:
+        return item in self._keys
+
     def size_of(self, key: Hashable) -> int:
         return len(self._groups.get(key, ()))
 

@@ -58,7 +58,7 @@ class HttpConnections:
         dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
         self.open: set[Closable] = set()
         self.idle = EvictionOrder[Closable]()
-        """The idle connections, by network."""
+        """The idle connections by network, or by tenant while a valid token waits for its turn."""
         self.repeated = RepeatedRequests()
         self.is_closing = False
 

@@ -1,7 +1,8 @@
 """One HTTP request, with the methods that read its body and send its response."""
 
 import asyncio
-from collections.abc import Hashable, Iterable
+from collections.abc import Generator, Hashable, Iterable
+from contextlib import contextmanager
 from typing import Final, Protocol
 
 import msgspec
@@ -74,6 +75,8 @@ class Stream(Protocol):
 
     async def drained(self, size: int = 0, response: Hashable = None) -> None: ...
 
+    def note_activity(self) -> None: ...
+
     def pause_reading(self) -> None: ...
 
     def resume_reading(self) -> None: ...
@@ -100,6 +103,7 @@ class Request:
         "head",
         "headers",
         "is_complete",
+        "is_held_back",
         "is_over",
         "is_responding",
         "is_revoked",
@@ -123,6 +127,8 @@ class Request:
         self.body: bytes | None = None if head.has_body else b""
         """The whole body, or None while ``read_body`` would have to wait for it."""
         self.is_complete = self.is_responding = self.is_over = False
+        self.is_held_back = False
+        """True inside ``held_back``."""
         self.is_revoked = False
         """True if the handler was canceled because the principal's permissions have changed."""
         self.task: EagerTask | asyncio.Future[None] | None = None
@@ -148,7 +154,7 @@ class Request:
     @property
     def can_be_refused(self) -> bool:
         """True if the request has changed nothing and has no response yet."""
-        has_begun = self.is_complete or not self.head.has_body
+        has_begun = (self.is_complete or not self.head.has_body) and not self.is_held_back
         return not self.is_responding and (self.method == "GET" or not has_begun)
 
     @property
@@ -180,6 +186,8 @@ class Request:
         self._is_gone, self._buffer = True, b""
         _wake(self._waiter)
         _wake(self._gone)
+        if self.is_held_back:
+            self.cancel()
 
     def cancel(self, *, is_revoked: bool = False) -> None:
         """Cancel the handler, and send nothing more of its response."""
@@ -189,6 +197,20 @@ class Request:
             self.task.cancel()
 
     # Calls from the handler
+
+    @contextmanager
+    def held_back(self) -> Generator[None]:
+        """Treat the connection as idle while the handler waits, and cancel that if it is closed.
+
+        The request must not have had any effect yet.
+        """
+        self.is_held_back = True
+        self._connection.note_activity()
+        try:
+            yield
+        finally:
+            self.is_held_back = False
+            self._connection.note_activity()
 
     async def read_chunk(self) -> bytes:
         """Return the next part of the body, or b"" at its end. It may raise ``ClientGone``."""
