@@ -737,8 +737,8 @@ class ServiceConsumer:
         """Send an HTTP request to a provider, and record the result for load balancing.
 
         If the provider is unreachable, the request goes to another provider of the service. An
-        idempotent request is also retried after a broken connection, a timeout, or a status of 500,
-        502, 503 or 504. With ``follow_redirects``, only idempotent requests are retried.
+        idempotent request is also retried after a broken connection, a timeout, or a status of 429
+        or 5xx. With ``follow_redirects``, only idempotent requests are retried.
 
         Args:
             url: A URL from ``get_service_url``, optionally with a path or query appended. A URL on

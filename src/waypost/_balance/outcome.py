@@ -1,9 +1,8 @@
-"""The outcomes of a call, which all client adapters and the server's load meter share.
-
-Sources: RFC 9110 (status codes), RFC 6585 (429), and gRPC's ``doc/statuscodes.md``.
-"""
+"""The outcomes of a call, which all client adapters and the server's load meter share."""
 
 from typing import Final, Literal
+
+from waypost._protocol.statuses import FAILURES, status_of_http
 
 Outcome = Literal[
     "success", "client_error", "overloaded", "failed_before_sending", "failed_after_sending"
@@ -17,22 +16,7 @@ Outcome = Literal[
 - ``failed_after_sending``: The instance failed, and may have acted on the request.
 """
 
-_BY_STATUS: Final[dict[int, Outcome]] = {
-    429: "overloaded",
-    500: "failed_after_sending",
-    502: "failed_after_sending",
-    503: "overloaded",
-    504: "failed_after_sending",
-}
-_BY_GRPC_CODE: Final[dict[str, Outcome]] = {
-    "OK": "success",
-    "RESOURCE_EXHAUSTED": "overloaded",
-    "UNAVAILABLE": "failed_after_sending",
-    "INTERNAL": "failed_after_sending",
-    "UNKNOWN": "failed_after_sending",
-    "DATA_LOSS": "failed_after_sending",
-    "DEADLINE_EXCEEDED": "failed_after_sending",
-}
+_OVERLOADED: Final = frozenset(("429", "503", "RESOURCE_EXHAUSTED"))
 
 
 def outcome_of_status(status: int) -> Outcome:
@@ -42,10 +26,9 @@ def outcome_of_status(status: int) -> Outcome:
         status: The HTTP status code.
 
     Returns:
-        The outcome. A status such as 501, which every instance would return for the same request,
-        is a client error.
+        The outcome. Status 429 and every 5xx status count against the instance.
     """
-    return "success" if status < 400 else _BY_STATUS.get(status, "client_error")
+    return "success" if status < 400 else _outcome_of_error(status_of_http(status))
 
 
 def outcome_of_grpc_code(name: str) -> Outcome:
@@ -57,4 +40,10 @@ def outcome_of_grpc_code(name: str) -> Outcome:
     Returns:
         The outcome.
     """
-    return _BY_GRPC_CODE.get(name, "client_error")
+    return "success" if name == "OK" else _outcome_of_error(name)
+
+
+def _outcome_of_error(status: str) -> Outcome:
+    if status in _OVERLOADED:
+        return "overloaded"
+    return "failed_after_sending" if status in FAILURES else "client_error"

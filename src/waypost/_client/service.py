@@ -31,15 +31,10 @@ from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.traffic import (
-    FAILED,
-    FIRST_ATTEMPTS_MAX,
-    OVERDUE,
-    PATIENCE_S,
-    UNTIMED,
-    TrafficReporter,
-)
+from waypost._client.traffic import FIRST_ATTEMPTS_MAX, PATIENCE_S, TrafficReporter
 from waypost._protocol.queries import select
+from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
+from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult
 from waypost._protocol.traffic import bucket_of
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
@@ -287,7 +282,7 @@ class LiveService:
         try:
             return self.pool.pick(key)
         except NoInstance:
-            self.count_failed_call()
+            self.count_failed_call("no_instance")
             raise
 
     def begin(
@@ -319,35 +314,36 @@ class LiveService:
             self.traffic.unanswered.discard(started)
 
     def count(
-        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None
+        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
     ) -> None:
         """Count an attempt for the next traffic report. This method takes no lock.
 
-        ``elapsed_ns`` is None if the duration says nothing about the instance.
+        ``elapsed_ns`` is None if the duration says nothing about the instance. ``status`` is one of
+        ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
         """
         traffic, instance = self.traffic, started.instance
         if traffic is None:
             return
         traffic.unanswered.discard(started)
-        name, is_client_error = self.live_view.service, outcome == "client_error"
-        if outcome not in _NO_ERRORS:
+        name, tally = self.live_view.service, traffic.tally
+        if outcome not in _NO_ERRORS or status == CANCELED:
             bucket = FAILED
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
             if outcome is not None and not started.is_pinned:
-                traffic.calls[name, False] += 1
+                tally.calls[name, "answered"] += 1
         if SITE_KEY not in instance.meta:
-            key = name, instance.id, instance.version, started.is_pinned, is_client_error, bucket
-            traffic.attempts[key] += 1
+            key = name, instance.id, instance.version, started.is_pinned, status, bucket
+            tally.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
         if self._reported_run != traffic.run:
             self._report_first_call(traffic, has_failed=bucket == FAILED)
 
-    def count_failed_call(self) -> None:
+    def count_failed_call(self, result: CallResult = "failed") -> None:
         """Count a call that has failed for good. This method takes no lock."""
         if (traffic := self.traffic) is not None and self.is_ready:
-            traffic.calls[self.live_view.service, True] += 1
+            traffic.tally.calls[self.live_view.service, result] += 1
             if not traffic.is_scheduled:
                 traffic.schedule()
             if self._reported_run != traffic.run:
@@ -361,22 +357,21 @@ class LiveService:
 
     def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
         """End the call of a ``with`` block, which has raised ``error`` or has succeeded."""
+        if error is None:
+            self.end(started, "success")
+            return
         is_failure = isinstance(error, Exception)
+        status = status_of_error(error, otherwise=EXCEPTION)
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
-        # The timeout errors of the client libraries have no common base class.
-        is_silent = isinstance(error, ConnectionError) or "Timeout" in type(error).__name__
-        elapsed_ns = self.end(
-            started,
-            "success" if error is None else outcome,
-            has_response=is_failure and not is_silent,
-        )
-        if is_failure or (error is not None and elapsed_ns >= PATIENCE_S * 1e9):
+        elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
+        if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
             self.count_failed_call()
 
     def end(
         self,
         started: "StartedCall",
         outcome: Outcome | None,
+        status: str = "",
         *,
         is_timed: bool = True,
         has_response: bool = False,
@@ -389,7 +384,7 @@ class LiveService:
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
-        self.count(started, outcome, elapsed_ns if is_timed else None)
+        self.count(started, outcome, elapsed_ns if is_timed else None, status)
         return elapsed_ns
 
     def learn(
@@ -414,7 +409,7 @@ class LiveService:
 
     def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
         """Count a call, and stop tracking it without affecting the choice of instances."""
-        self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None)
+        self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
         with self._lock:
             self.in_flight -= 1
             self.pool.abandon(started.endpoint)
@@ -455,6 +450,16 @@ class LiveService:
             self.is_ready = self.live_view.view.source is not None
 
 
+def status_of_error(error: BaseException, *, otherwise: str) -> str:
+    """Return the status of an attempt that has ended with an exception."""
+    if not isinstance(error, Exception):
+        return CANCELED
+    # The timeout errors of the client libraries have no common base class.
+    if "Timeout" in type(error).__name__:
+        return TIMEOUT
+    return RESET if isinstance(error, ConnectionError) else otherwise
+
+
 class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     """A call in flight."""
 
@@ -469,8 +474,8 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
         """Count the call as overdue for the next traffic report."""
         traffic, instance = self.service.traffic, self.instance
         if traffic is not None and SITE_KEY not in instance.meta:
-            key = self.service.name, instance.id, instance.version, self.is_pinned, False, OVERDUE
-            traffic.attempts[key] += 1
+            key = self.service.name, instance.id, instance.version, self.is_pinned, "", OVERDUE
+            traffic.tally.attempts[key] += 1
 
 
 class ServiceCall:

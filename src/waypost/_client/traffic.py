@@ -6,15 +6,11 @@ A report that cannot be sent is dropped, because it would look like a burst of t
 A process may exit without closing its client, or be frozen, as soon as its call has returned. The
 first call to each service is therefore reported before it returns, and so is the first after a
 pause.
-
-Counting takes no lock, because it also runs in finalizers. CPython does not switch threads within
-``attempts[key] += 1``, so no attempt is lost when the client loop replaces the dictionary.
 """
 
 import asyncio
 import logging
 import os
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic_ns
@@ -25,27 +21,12 @@ from waypost._client.consumer_name import own_name
 from waypost._client.os_threads import unpatched
 from waypost._client.thread import ClientLoop
 from waypost._protocol import wire
-from waypost._protocol.traffic import (
-    OVERDUE_S,
-    REPORT_S,
-    ROWS_PER_REPORT_MAX,
-    CallCounts,
-    Counts,
-    InstanceCounts,
-    Overdue,
-    TrafficReport,
-    decode_overdue_counts,
-)
+from waypost._protocol.tally import Tally
+from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Overdue, decode_overdue_counts
 from waypost.model import InstanceId, ServiceName
 
 log = logging.getLogger("waypost.client")
 
-FAILED: Final = -1
-"""The value that replaces the latency bucket of an attempt that failed."""
-UNTIMED: Final = -2
-"""The value that replaces the latency bucket of an attempt that has no meaningful duration."""
-OVERDUE: Final = -3
-"""The value that replaces the latency bucket of an open attempt that is overdue."""
 SEND_S: Final = 0.1
 """How long a first call waits until the client loop has written its report to the socket.
 
@@ -66,9 +47,6 @@ probably lost interest.
 STREAM_S: Final = 60.0
 """The age from which a stream that breaks is no failed call. Every deployment ends such streams."""
 
-_Row = tuple[ServiceName, InstanceId, str, bool]
-_Key = tuple[ServiceName, InstanceId, str, bool, bool, int]
-
 
 class _OpenAttempt(Protocol):
     @property
@@ -80,10 +58,7 @@ class TrafficReporter:
     """The attempts of one client since its last report."""
 
     def __init__(self, channel: Channel, client_loop: ClientLoop) -> None:
-        self.attempts = defaultdict[_Key, int](int)
-        """The attempts by service, instance, version, pinning, client error and latency bucket."""
-        self.calls = defaultdict[tuple[ServiceName, bool], int](int)
-        """The calls by service, and by whether they have failed."""
+        self.tally = Tally()
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
@@ -182,35 +157,11 @@ class TrafficReporter:
             self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
         self._count_overdue()
-        empty = defaultdict[_Key, int](int)
-        attempts, self.attempts = self.attempts, empty
-        no_calls = defaultdict[tuple[ServiceName, bool], int](int)
-        calls, self.calls = self.calls, no_calls
+        reports = self.tally.take_reports("python", own_name(), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
-        totals = defaultdict[_Row, Counts](Counts)
-        for attempt, count in list(attempts.items()):
-            counts, (is_client_error, bucket) = totals[attempt[:4]], attempt[4:]
-            if bucket == OVERDUE:
-                counts.overdue += count
-                continue
-            counts.requests += count
-            counts.client_errors += count * is_client_error
-            if bucket == FAILED:
-                counts.errors += count
-            elif bucket != UNTIMED:
-                counts.latency[bucket] = counts.latency.get(bucket, 0) + count
-        rows = list(totals.items())
-        called = list({service for service, _ in list(calls)})
-        for start in range(0, max(len(rows), len(called)), ROWS_PER_REPORT_MAX):
-            report = TrafficReport(own_name(), period_ms, {})
-            for service in called[start : start + ROWS_PER_REPORT_MAX]:
-                report.calls[service] = CallCounts(calls[service, False], calls[service, True])
-            for key, counts in rows[start : start + ROWS_PER_REPORT_MAX]:
-                service, instance_id, version, is_pinned = key
-                row = InstanceCounts(instance_id, version, counts, is_pinned)
-                report.services.setdefault(service, []).append(row)
+        for report in reports:
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
 

@@ -1,4 +1,4 @@
-"""The traffic that consumers report: counts of attempts and errors, and a latency histogram.
+"""The traffic reports of all sources: counts of attempts and errors, and a latency histogram.
 
 Every attempt counts, including retries and hedges, so a retry cannot hide a failing instance.
 Whole calls are counted separately, because only a call that fails in the end harms its consumer.
@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from math import ceil, exp2
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -38,6 +38,15 @@ ROWS_PER_REPORT_MAX: Final = 200
 REPORT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a report, which leaves room for full histograms and long names."""
 
+TrafficSource = Literal["python", "envoy", "grpc", "log", "provider"]
+"""The kind of program that has counted the attempts.
+
+- ``python``: a consumer that uses Waypost's client.
+- ``envoy``: Envoy, through its access log service.
+- ``grpc``: a proxyless gRPC client, through its load reports.
+- ``log``: a gateway, through its access log.
+- ``provider``: the instance itself. All other sources are on the consumers' side.
+"""
 
 _BOUNDS_NS: Final = [
     ceil(_FIRST_BOUND_NS * 2 ** (bucket / BUCKETS_PER_DOUBLING)) for bucket in range(BUCKETS - 1)
@@ -63,13 +72,15 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     latency: dict[int, int] = {}
     """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
 
-    An attempt that the consumer abandoned counts with the time that the consumer waited. A gRPC
+    An attempt that lost against a hedge counts with the time that the consumer waited. A gRPC
     stream is in no bucket, because the application decides how long it lasts.
     """
     client_errors: int = 0
     """The attempts that were answered with a client error."""
     overdue: int = 0
     """The attempts that were first found to be overdue. They count as requests when they end."""
+    statuses: dict[str, int] = {}
+    """The errors and client errors by their label in ``STATUSES``, as far as it is known."""
 
     def add(self, other: "Counts") -> None:
         """Add the attempts of another period or consumer."""
@@ -80,6 +91,8 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
         latency = self.latency
         for bucket, count in other.latency.items():
             latency[bucket] = latency.get(bucket, 0) + count
+        for status, count in other.statuses.items():
+            self.statuses[status] = self.statuses.get(status, 0) + count
 
     def quantile_bucket(self, quantile: float) -> int | None:
         """Return the bucket that holds a quantile of the latency, or None if there is no data."""
@@ -108,6 +121,8 @@ class CallCounts(msgspec.Struct, array_like=True, gc=False):
     """The calls that ended with a success or a client error."""
     failed: int = 0
     """The calls whose attempts all failed, or that found no instance."""
+    no_instance: int = 0
+    """The failed calls that found no instance, and therefore had no attempt."""
 
 
 class TrafficReport(msgspec.Struct, array_like=True, gc=False):
@@ -119,6 +134,7 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     """The length of the period that the report covers, which ends when the report is sent."""
     services: dict[str, list[InstanceCounts]]
     calls: dict[str, CallCounts] = {}
+    source: TrafficSource = "python"
 
 
 class Overdue(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -40,6 +40,7 @@ from waypost._protocol.mcp_a2a.mcp_messages import (
     message_in,
     offering_message_in,
 )
+from waypost._protocol.statuses import status_of_http
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.httpx_transports import (
@@ -302,7 +303,7 @@ class _McpCall(AsyncHttpxCall):
 
     def after_response(self, started: StartedCall, response: Any) -> TrackedEndpoint | None:
         if _is_method_error(response):
-            self.end(started, "client_error")
+            self.end(started, "client_error", status_of_http(response.status_code))
             self.is_unharmed = True
             return None
         return super().after_response(started, response)

@@ -13,7 +13,7 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._client.traffic import FAILED, UNTIMED
+from waypost._protocol.tally import FAILED, UNTIMED, Tally
 from waypost._protocol.traffic import bucket_of
 from waypost.integrations._outbound import balanced_call, open_body
 
@@ -25,8 +25,7 @@ class AttemptCounter:
     run = -1  # No call is a first call.
 
     def __init__(self, service: Any) -> None:
-        self.attempts = Counter[tuple[str, str, str, bool, bool, int]]()
-        self.calls = Counter[tuple[str, bool]]()
+        self.tally = Tally()
         self.unanswered: set[Any] = set()
         service.traffic = self
 
@@ -38,11 +37,16 @@ class AttemptCounter:
 
     @property
     def buckets(self) -> list[int]:
-        return sorted(key[-1] for key in self.attempts.copy().elements())
+        return sorted(key[-1] for key in Counter(self.tally.attempts.copy()).elements())
+
+    @property
+    def statuses(self) -> list[str]:
+        keys = Counter(self.tally.attempts.copy()).elements()
+        return sorted(status for *_, status, _ in keys if status)
 
     @property
     def answered_and_failed(self) -> tuple[int, int]:
-        return self.calls["orders", False], self.calls["orders", True]
+        return self.tally.calls["orders", "answered"], self.tally.calls["orders", "failed"]
 
     async def expect(self, timed: int, failed: int = 0) -> None:
         await wait_until(lambda: len(self.buckets) >= timed + failed, "all attempts are counted")
@@ -64,7 +68,7 @@ async def test_retries_count_and_client_errors_are_not_failures(
             with suppress(Exception):
                 await call("POST", "http://orders/")
             await counter.expect(timed=2, failed=3)
-            assert sum(is_client_error for *_, is_client_error, _ in counter.attempts) == 1
+            assert counter.statuses == ["404", "500", "503", "reset"]
             assert counter.answered_and_failed == (2, 2)
 
             for _ in range(10):  # Successes skip the pool while an instance is known to be fast.
@@ -94,7 +98,28 @@ async def test_call_without_an_instance_has_failed(name: str) -> None:
             balancer._router.route_to("orders").service.pool.replace(())
             with suppress(Exception):
                 await call("GET", "http://orders/")
-        assert counter.answered_and_failed == (1, 1)
+        assert counter.tally.calls == {("orders", "answered"): 1, ("orders", "no_instance"): 1}
+
+
+@pytest.mark.parametrize("status", ["501", "507", "599"])
+async def test_every_5xx_status_is_a_failure(status: str) -> None:
+    async with replicas(status) as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with caller("requests", balancer) as call:
+            await call("POST", "http://orders/")
+        await counter.expect(timed=0, failed=1)
+        assert counter.statuses == [status]
+
+
+async def test_attempt_that_asyncio_timeout_ends_is_a_failure() -> None:
+    async with replicas("hangs") as servers:
+        counter = AttemptCounter.of(balancer := servers.balancer())
+        async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.05):
+                    await client.post("http://orders/")
+        await counter.expect(timed=0, failed=1)
+        assert counter.statuses == ["canceled"]
 
 
 @pytest.mark.parametrize(("patience_s", "failed"), [(0, 1), (3_600, 0)])
@@ -151,7 +176,9 @@ async def test_grpc_calls_count_and_streams_have_no_latency(kind: str) -> None:
         await call_grpc(kind, balancer, "Get")
         await counter.expect(timed=2, failed=1)
 
-        counter.attempts.clear()
+        assert counter.statuses == ["NOT_FOUND", "UNAVAILABLE"]
+
+        counter.tally.attempts.clear()
         async with grpc_streams(kind, balancer) as (start, read):
             stream = await start()
             while await read(stream):

@@ -26,6 +26,7 @@ from waypost._client.service import StartedCall
 from waypost._client.traffic import PATIENCE_S
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.routing import PIN_HEADER
+from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
 from waypost.errors import NoInstance
 from waypost.integrations._call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost.integrations._outbound.balancer import CallRouter
@@ -242,15 +243,19 @@ class BalancedCall(ABC, Generic[_R]):
         self,
         started: StartedCall,
         outcome: Outcome | None,
+        status: str = "",
         error: str = "",
         *,
         has_response: bool = False,
     ) -> None:
-        """Record the outcome of an attempt, which is None if the caller stopped waiting."""
-        service = started.service
-        elapsed_s = (
-            service.end(started, outcome, is_timed=self.is_timed, has_response=has_response) / 1e9
+        """Record the outcome of an attempt, which is None if the caller stopped waiting.
+
+        ``status`` is for the traffic report, and ``error`` for the report of the call.
+        """
+        elapsed_ns = started.service.end(
+            started, outcome, status, is_timed=self.is_timed, has_response=has_response
         )
+        elapsed_s = elapsed_ns / 1e9
         if outcome == "success" and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if outcome in FINAL_OUTCOMES:
@@ -316,11 +321,12 @@ class BalancedCall(ABC, Generic[_R]):
         """
         status = getattr(response, self.status_field, 200)
         outcome = "success" if status < 400 else outcome_of_status(status)
+        label = "" if status < 400 else status_of_http(status)
         if status == MISDIRECTED and _is_rejection(started.instance, response):
             outcome = "failed_after_sending"  # The body is used up, see ``rejection_in``.
         endpoint = started.endpoint
         if outcome not in FINAL_OUTCOMES:
-            self.end(started, outcome, str(status), has_response=status != MISDIRECTED)
+            self.end(started, outcome, label, str(status), has_response=status != MISDIRECTED)
             self.note_failure(started, "error")
             following = self.another(outcome)
             if not self.has_open_body(response):
@@ -339,19 +345,19 @@ class BalancedCall(ABC, Generic[_R]):
             if self._report is not None:
                 report = self._attempt_reports[started]
                 report.error, report.seconds = "", elapsed_s
-            self.follow(response, OpenBody(self.route, started, outcome, report))
+            self.follow(response, OpenBody(self.route, started, outcome, label, report))
         elif (
             outcome != "success"
             or now_s > endpoint.known_until_s
             or now_s - self._began_s > KNOWN_S
             or self._report is not None
         ):
-            self.end(started, outcome)
+            self.end(started, outcome, label)
         else:  # This is an inlined ``LiveService.release``.
             service = started.service
             endpoint.in_flight -= 1
             service.in_flight -= 1
-            service.count(started, outcome, int(now_s * 1e9) - started.began_ns)
+            service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
         return None
 
     def after_error(self, started: StartedCall, error: BaseException) -> TrackedEndpoint | None:
@@ -361,14 +367,14 @@ class BalancedCall(ABC, Generic[_R]):
         """
         self.may_be_outdated = self.awaits_reports = False
         if not isinstance(error, Exception):
-            self.end(started, None, "abandoned")
+            self.end(started, None, CANCELED, "abandoned")
             self.is_unharmed |= monotonic() - self._began_s < PATIENCE_S
             return None
         outcome = self.classify(error)
         if outcome == "client_error":
             self.is_unharmed = True
             if self.is_response(error):
-                self.end(started, outcome)
+                self.end(started, outcome, self.name_of(error))
             else:
                 self.release(started, self.name_of(error))
             return None
@@ -377,10 +383,14 @@ class BalancedCall(ABC, Generic[_R]):
             and self.is_response(error)
             and not self.is_timeout(error)
         )
-        self.end(started, outcome, self.name_of(error), has_response=has_response)
-        if outcome == "failed_before_sending":
-            self._unreached += (started.instance,)
         is_timeout = outcome == "failed_after_sending" and self.is_timeout(error)
+        status = name = self.name_of(error)
+        if outcome == "failed_before_sending":
+            status = CONNECT
+            self._unreached += (started.instance,)
+        elif not self.is_response(error):
+            status = TIMEOUT if is_timeout else RESET
+        self.end(started, outcome, status, name, has_response=has_response)
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
@@ -504,7 +514,7 @@ class BalancedCall(ABC, Generic[_R]):
     def finish(self) -> None:
         """Count the call if it has failed, and publish its report if it has one."""
         if not (self.is_unharmed or self.version):
-            self.route.service.count_failed_call()
+            self.route.service.count_failed_call("failed" if self.tried else "no_instance")
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s
             has_failed = all(each.error for each in report.attempts)

@@ -125,7 +125,7 @@ class HedgedCall(BalancedCall[_R]):
                 waited_ns / _CLEARLY_SLOWER, self._winner.typical_ns * _CLEARLY_SLOWER
             )
         if self._winner_ns < expected_ns:
-            self.end(started, None, "abandoned")
+            self.end(started, None, error="abandoned")
         else:
             self.note_interrupted(started)
             self.release(started, "abandoned")

@@ -13,8 +13,9 @@ from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
 from waypost._balance import Outcome
-from waypost._client.service import StartedCall
+from waypost._client.service import StartedCall, status_of_error
 from waypost._client.traffic import STREAM_S
+from waypost._protocol.statuses import RESET
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 
@@ -29,18 +30,19 @@ _T = TypeVar("_T")
 class OpenBody:
     """An attempt whose response headers have arrived, and whose body has not ended yet."""
 
-    __slots__ = ("_headers_ns", "_open", "_outcome", "_report", "_route", "_waited_ns")
+    __slots__ = ("_headers_ns", "_open", "_outcome", "_report", "_route", "_status", "_waited_ns")
 
     def __init__(
         self,
         route: Route,
         started: StartedCall,
         outcome: Outcome | None,
+        status: str = "",
         report: AttemptReport | None = None,
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
         started.service.note_response(started)
-        self._route, self._report = route, report
+        self._route, self._status, self._report = route, status, report
         self._outcome: Outcome | None = outcome
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
         self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
@@ -106,16 +108,17 @@ class OpenBody:
         This also applies if the caller needs no more of the body. Some SDKs close every stream at
         its last event, and their calls must count as successes.
         """
-        self._end(self._outcome, self._waited_ns)
+        self._end(self._outcome, self._status, self._waited_ns)
 
     def fail(self, error: BaseException) -> None:
         """End the attempt, because the body broke or the caller stopped waiting for it."""
         is_broken = isinstance(error, Exception)
         if self._open and self._report is not None:
             self._report.error = type(error).__name__ if is_broken else "abandoned"
-        self._end("failed_after_sending" if is_broken else None, None)
+        status = status_of_error(error, otherwise=RESET)
+        self._end("failed_after_sending" if is_broken else None, status, None)
 
-    def _end(self, outcome: Outcome | None, waited_ns: int | None) -> None:
+    def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
         try:
             started = self._open.pop()
         except IndexError:
@@ -125,7 +128,7 @@ class OpenBody:
         if self._outcome is not None:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
-            started.service.count(started, outcome, latency_ns)
+            started.service.count(started, outcome, latency_ns, status)
             is_broken = outcome == "failed_after_sending" and not started.is_pinned
             if is_broken and monotonic_ns() - started.began_ns < STREAM_S * 1e9:
                 started.service.count_failed_call()

@@ -16,6 +16,7 @@ from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.service import StartedCall
 from waypost._client.traffic import STREAM_S
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.statuses import CONNECT
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
@@ -316,7 +317,7 @@ class GrpcCall(BalancedCall[Any]):
             yield self.method.channel.subs.of(self.route.service, started.endpoint).channel
             if (endpoint := self.another("failed_before_sending")) is None:
                 return
-            self.end(started, "failed_before_sending", StatusCode.UNAVAILABLE.name)
+            self.end(started, "failed_before_sending", CONNECT, StatusCode.UNAVAILABLE.name)
             self._opened = started = self.begin(endpoint)
 
     def open(self, method: str = "__call__") -> Any:
@@ -334,11 +335,12 @@ class GrpcCall(BalancedCall[Any]):
             self.is_unharmed = True
         elif code is StatusCode.DEADLINE_EXCEEDED and self.method.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.
-            self.end(started, None, code.name)
+            self.end(started, None, error=code.name)
             self.is_unharmed = True
         else:
             outcome = self._outcome_of_status(code, details, trailers)
-            self.end(started, outcome, "" if outcome in FINAL_OUTCOMES else code.name)
+            status = "" if outcome == "success" else code.name
+            self.end(started, outcome, status, "" if outcome in FINAL_OUTCOMES else code.name)
             is_old_stream = not self.is_timed and monotonic() - self._began_s >= STREAM_S
             self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
         self.finish()

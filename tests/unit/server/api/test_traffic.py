@@ -166,7 +166,7 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
                 lambda: service.instances[0].version == "2", "the client sees the new version"
             )
 
-        assert [version for _, _, version, *_ in reporter.attempts] == ["1"]
+        assert [version for _, _, version, *_ in reporter.tally.attempts] == ["1"]
 
 
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,11 +217,11 @@ async def test_counts_from_an_outage_are_dropped() -> None:
     async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
         core = core_of(registry)
         assert core.traffic is not None
-        core.traffic.attempts["orders", "o-1", "1", False, False, 9] += 1
+        core.traffic.tally.attempts["orders", "o-1", "1", False, "", 9] += 1
 
         core._client_loop.call(core.traffic.report)
 
-        assert not core.traffic.attempts
+        assert not core.traffic.tally.attempts
 
 
 FORKS = """

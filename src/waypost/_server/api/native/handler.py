@@ -34,10 +34,8 @@ from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
-from waypost._server.catalog.permissions import may_request
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
 from waypost._server.features.container import Features
-from waypost._server.features.traffic.reports import validate_report
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import (
@@ -433,19 +431,8 @@ class RequestHandler:
                 field="services",
             )
         report, principal, traffic = decode_report(body), self._principal, self._features.traffic
-        validate_report(report)
-        services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
-        calls = {validate_service(name): counts for name, counts in report.calls.items()}
-        if principal is not None and principal.is_limited:
-            names = services | calls
-            denied = [n for n in names if not may_request(principal.identity, wire.TRAFFIC, n)]
-        # A grant that was withdrawn must not hide the client's calls to other services.
-        report.services = {name: rows for name, rows in services.items() if name not in denied}
-        report.calls = {name: counts for name, counts in calls.items() if name not in denied}
         report.consumer = self._watches.consumer_name(principal, report.consumer[:128])
-        traffic.report(principal.identity.name if principal and principal.has_token else "", report)
-        for name in denied:
-            self._require(wire.TRAFFIC, "report the traffic to", name)
+        traffic.accept(principal, report)
         self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
 
     def _overdue(self, frame_id: int, overdue: Overdue) -> None:

@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol import wire
+from waypost._protocol.statuses import STATUSES
 from waypost._protocol.traffic import (
     BUCKETS,
     REPORT_S,
@@ -18,14 +20,16 @@ from waypost._protocol.traffic import (
     InstanceCounts,
     TrafficReport,
 )
+from waypost._server.catalog.permissions import may_request
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid, Overloaded
-from waypost.model import ServiceName
+from waypost.model import ServiceName, validate_service
 
 ROWS_PER_S: Final = 4_000
 """The rate of reported instances above which clients report less often. It takes 4% of a core."""
@@ -115,6 +119,28 @@ class Traffic:
         """Return the time at which a slot begins, even if the wall clock has been set since."""
         return (slot * SLOT_S + round(self._wall_ms() / 1000 - self._now_s())) * 1000
 
+    def accept(self, principal: Principal | None, report: TrafficReport) -> None:
+        """Validate and record a report from any API.
+
+        Raises:
+            Invalid: The report is too large, or its numbers are inconsistent.
+            Denied: The principal may not report on one of the services. The others were recorded.
+            Overloaded: The principal's tenant sends too many reports.
+        """
+        validate_report(report)
+        services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
+        calls = {validate_service(name): counts for name, counts in report.calls.items()}
+        # Like its load, only an instance itself may report the requests that it has served.
+        kind = wire.LOAD if report.source == "provider" else wire.TRAFFIC
+        if principal is not None and principal.is_limited:
+            denied = [n for n in services | calls if not may_request(principal.identity, kind, n)]
+        # A grant that was withdrawn must not hide the client's calls to other services.
+        report.services = {name: rows for name, rows in services.items() if name not in denied}
+        report.calls = {name: counts for name, counts in calls.items() if name not in denied}
+        self.report(principal.identity.name if principal and principal.has_token else "", report)
+        if principal is not None and denied:
+            principal.require_request(kind, "report the traffic to", denied[0])
+
     def report(self, identity: str, report: TrafficReport) -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
         if not self.is_collected:
@@ -181,7 +207,7 @@ class Traffic:
             by_version, has_pinned = _by_version(rows), False
             for row in rows:
                 has_pinned |= row.is_pinned
-                size += 1 + len(row.counts.latency) // _BUCKETS_PER_ROW
+                size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
             self.store.add(reporter, name, rows, by_version, period)
             if has_pinned:
                 by_version = _by_version([row for row in rows if not row.is_pinned])
@@ -246,7 +272,8 @@ def validate_report(report: TrafficReport) -> None:
             field="period_ms",
         )
     if len(report.calls) > ROWS_PER_REPORT_MAX or not all(
-        min(each.answered, each.failed) >= 0 and 0 < each.answered + each.failed <= _REQUESTS_MAX
+        min(each.answered, each.no_instance, each.failed - each.no_instance) >= 0
+        and 0 < each.answered + each.failed <= _REQUESTS_MAX
         for each in report.calls.values()
     ):
         raise Invalid(
@@ -269,4 +296,14 @@ def validate_report(report: TrafficReport) -> None:
                     f"The counts are inconsistent. Report 1 to {_REQUESTS_MAX} requests, which "
                     f"include the errors and the attempts in the buckets 0 to {BUCKETS - 1}.",
                     field="counts",
+                )
+            if counts.statuses and not (
+                counts.statuses.keys() <= STATUSES
+                and min(counts.statuses.values()) > 0
+                and sum(counts.statuses.values()) <= counts.errors + counts.client_errors
+            ):
+                raise Invalid(
+                    "The statuses are inconsistent. Count each error and client error at most "
+                    'once, under a label such as "503", "UNAVAILABLE" or "timeout".',
+                    field="statuses",
                 )

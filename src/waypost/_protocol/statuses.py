@@ -1,0 +1,39 @@
+"""The labels that say why an attempt did not succeed, and which of them are failures.
+
+The set is closed, so a report cannot grow a node's memory with labels of its own.
+
+Sources: RFC 9110 (status codes), RFC 6585 (429), and gRPC's ``doc/statuscodes.md``.
+"""
+
+from typing import Final
+
+CONNECT: Final = "connect"
+"""The consumer could not connect."""
+RESET: Final = "reset"
+"""The connection broke before the response was complete."""
+TIMEOUT: Final = "timeout"
+"""The response did not arrive in time."""
+CANCELED: Final = "canceled"
+"""The caller stopped waiting, for example with ``asyncio.timeout``."""
+EXCEPTION: Final = "exception"
+"""The provider's handler raised an exception, or the code in a consumer's ``with`` block did."""
+UNKNOWN: Final = "unknown"
+"""The source does not say why the attempt failed."""
+
+FAILURES: Final = frozenset((
+    CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN,
+    "429", *map(str, range(500, 600)),
+    "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN",
+))  # fmt: skip
+"""The statuses that count against an instance."""
+STATUSES: Final = FAILURES | {
+    *map(str, range(400, 500)),
+    "ABORTED", "ALREADY_EXISTS", "CANCELLED", "FAILED_PRECONDITION", "INVALID_ARGUMENT",
+    "NOT_FOUND", "OUT_OF_RANGE", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED",
+}  # fmt: skip
+"""All statuses. Those that are not failures are client errors."""
+
+
+def status_of_http(code: int) -> str:
+    """Return the status for an HTTP response, or "" if the response is a success."""
+    return "" if code < 400 else str(code) if code < 600 else UNKNOWN
