@@ -19,7 +19,7 @@ async def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
     async with Cluster(tmp_path / "other") as other:
         await other.start()
-        await other.up[await other.leader()].register("orders", "undated")
+        await other.register("a", "undated")  # A node without data would wait for its peers.
         await other.stop()
         await other.launch("a")
         yield other
