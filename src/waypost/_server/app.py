@@ -45,6 +45,7 @@ from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
@@ -137,7 +138,10 @@ def build_features(
         lambda: node.catalog, node.clock, node.wall_ms, peers, is_collected=is_collected
     )
     overdue = OverdueInstances(node.clock, peers)
-    node.on_tick.extend((traffic.tick, overdue.tick))
+    addresses = InstanceAddresses(
+        lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
+    )
+    node.on_tick.extend((traffic.tick, overdue.tick, addresses.tick))
     node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
 
     RefusedLogins(registry, issuers)
@@ -156,6 +160,7 @@ def build_features(
         routing=routing,
         rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
         traffic=traffic,
+        addresses=addresses,
         overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(registry, NodeReports(node, peers, backup_schedule), traffic),

@@ -13,6 +13,7 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
@@ -39,6 +40,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     routing: RoutingOperations
     rollouts: RolloutOperations
     traffic: Traffic
+    addresses: InstanceAddresses
     overdue: OverdueInstances
     load_rounds: LoadRounds
 

@@ -1,0 +1,161 @@
+"""Find the instance and version behind an address, for the sources that only know addresses.
+
+A lookup always names the service, because any tenant can register any address in a service of its
+own. The index of a service is built on first use, from the catalog and its history, so writes cost
+nothing extra. The history also has the instances that have just left, whose last failures are
+reported after their removal.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.host_port import parse_host_port
+from waypost._protocol.ip import read_address
+from waypost._server.catalog.history import EntryChanges
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Catalog
+from waypost._server.runtime.chunking import Steps
+from waypost.model import InstanceId, Record, Revision, ServiceName
+
+LEFT_MS: Final = 120_000
+"""How long an instance is found after it has left. Gateways give up on a request after a minute."""
+INDEX_MS: Final = 60_000
+"""The age at which an index is dropped, which frees those that no source needs any more."""
+_HOLDERS_MAX: Final = 8
+"""The number of instances that are remembered for one address, which keeps a lookup cheap."""
+
+_Address = tuple[str, int]
+
+
+class _Holder(msgspec.Struct, gc=False):
+    """An instance between two of its changes."""
+
+    id: InstanceId
+    version: str
+    revision: Revision
+    is_suspect: bool
+    left_ms: int | None = None
+
+
+class ServiceAddresses:
+    """The current and recent addresses of one service."""
+
+    def __init__(self, catalog: Catalog, now_ms: int) -> None:
+        self.catalog, self.revision = catalog, catalog.history.revision
+        self.built_ms = self.now_ms = now_ms
+        self._by_id: dict[InstanceId, _Holder] = {}
+        self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
+
+    def __len__(self) -> int:
+        return len(self._by_address)
+
+    def find(self, address: str, period_ms: int = 0) -> tuple[InstanceId, str] | None:
+        """Return the id and version of the instance at ``host:port``, or None if it is unknown.
+
+        The result is also None if two versions had the address in the last ``period_ms``, because
+        the failures of one version must not count against the other.
+        """
+        try:
+            holders = self._by_address.get(_normalized(*parse_host_port(address)), {}).values()
+        except ValueError:
+            return None
+        if not holders:
+            return None
+        best = max(holders, key=_rank)
+        for other in holders:
+            if other.version == best.version:
+                continue
+            if other.left_ms is None:
+                if other.is_suspect == best.is_suspect:
+                    return None
+            elif self.now_ms - other.left_ms < period_ms:
+                return None
+        return best.id, best.version
+
+    def note(self, record: Record, revision: Revision, at_ms: int, *, is_gone: bool) -> None:
+        """Apply a change, unless a later change to the instance was already applied."""
+        instance = record.instance
+        if (before := self._by_id.get(instance.id)) is not None:
+            if before.revision > revision:
+                return
+            if before.left_ms is None:
+                before.left_ms = at_ms
+        ports = (instance.port, *instance.ports.values())
+        holder = self._by_id[instance.id] = _Holder(
+            instance.id, instance.version, revision, record.suspect, at_ms if is_gone else None
+        )
+        for port in ports:
+            holders = self._by_address.setdefault(_normalized(instance.host, port), {})
+            holders.pop((holder.id, holder.version), None)
+            holders[holder.id, holder.version] = holder
+            if len(holders) > _HOLDERS_MAX:
+                del holders[next(iter(holders))]
+
+
+class InstanceAddresses:
+    """The indexes of the services on which sources have recently reported by address."""
+
+    def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:
+        self._catalog, self._cluster_ms = catalog, cluster_ms
+        self._indexes: dict[ServiceName, ServiceAddresses] = {}
+        """The indexes, oldest first."""
+
+    def of(self, service: ServiceName) -> Steps[ServiceAddresses]:
+        """Return the up-to-date index of a service. The caller must check the client's grants."""
+        catalog, now_ms = self._catalog(), self._cluster_ms()
+        index = self._indexes.get(service)
+        if index is None or index.catalog is not catalog or index.revision < catalog.history.floor:
+            index = yield from _build(catalog, service, now_ms)
+            self._indexes.pop(service, None)
+            if index:
+                self._indexes[service] = index
+        revision = catalog.history.revision
+        if index.revision < revision:
+            for entry in catalog.history.entries(index.revision, service):
+                yield from _apply(index, entry, service)
+            index.revision = max(index.revision, revision)
+        index.now_ms = now_ms
+        return index
+
+    def tick(self) -> None:
+        """Drop the old indexes."""
+        while self._indexes:
+            service, index = next(iter(self._indexes.items()))
+            if abs(self._cluster_ms() - index.built_ms) < INDEX_MS:
+                return
+            del self._indexes[service]
+
+
+def _build(catalog: Catalog, service: ServiceName, now_ms: int) -> Steps[ServiceAddresses]:
+    index, records = ServiceAddresses(catalog, now_ms), catalog.records(service)
+    recent: list[EntryChanges] = []
+    for entry in catalog.history.backwards(service, index.revision + 1):
+        if entry.at_ms < now_ms - LEFT_MS:
+            break
+        recent.append(entry)
+        yield
+    for entry in reversed(recent):
+        yield from _apply(index, entry, service)
+    for record in records:
+        index.note(record, index.revision, now_ms, is_gone=False)
+        yield
+    return index
+
+
+def _apply(index: ServiceAddresses, entry: EntryChanges, service: ServiceName) -> Steps[None]:
+    for name, kind, _, row in entry.changes:
+        if name == service:
+            index.note(unpack(row), entry.revision, entry.at_ms, is_gone=kind == "down")
+        yield
+
+
+def _rank(holder: _Holder) -> tuple[bool, bool, Revision]:
+    """Order the holders of an address by the likelihood that they receive its requests."""
+    is_registered = holder.left_ms is None
+    return is_registered, is_registered and not holder.is_suspect, holder.revision
+
+
+def _normalized(host: str, port: int) -> _Address:
+    return (str(read_address(host) or host) if ":" in host else host.lower().rstrip("."), port)
