@@ -36,6 +36,7 @@ TEST_TOOLS = (
     "gevent",
     "h2",
     "starlette",
+    "xds-protos==1.58.0",  # Newer versions would upgrade grpcio and protobuf.
 )
 NEEDS_FRAMEWORKS = "tests/system/integrations/test_asgi_hook.py"
 """These tests import web frameworks, which would upgrade the packages under test."""

@@ -386,6 +386,6 @@ def _import_xds() -> "type[XdsServer]":
     except ModuleNotFoundError as error:
         raise Rejected(
             f"The xDS API requires {error.name}, which is not installed. Run 'pip install grpcio "
-            "xds-protos'."
+            "protobuf'."
         ) from None
     return XdsServer

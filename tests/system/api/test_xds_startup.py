@@ -18,13 +18,13 @@ def serve(code: str, *options: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("missing", ["grpc", "envoy"])
+@pytest.mark.parametrize("missing", ["grpc", "google.protobuf"])
 def test_missing_dependency_error_names_the_packages(missing: str) -> None:
     done = serve(f"sys.modules[{missing!r}] = None", "--xds-port", "0")
 
     assert done.returncode == 4
     assert f"The xDS API requires {missing}" in done.stderr
-    assert "is not installed. Run 'pip install grpcio xds-protos'" in done.stderr
+    assert "is not installed. Run 'pip install grpcio protobuf'" in done.stderr
 
 
 def test_port_in_use_error_names_the_option() -> None:

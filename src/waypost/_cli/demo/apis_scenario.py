@@ -70,7 +70,7 @@ PACKAGES: Final = {
     "dnspython": "dnspython",
     "mcp": "mcp",
     "grpcio": "grpcio",
-    "xds-protos": "xds-protos",
+    "protobuf": "protobuf",
 }
 """The Python packages that the demo's clients need, mapped to their ``pip install`` arguments."""
 

@@ -278,7 +278,7 @@ API_OPTIONS: Final = (
         type=PORT,
         metavar="PORT",
         help="The xDS port for gRPC and Envoy, usually 8502. Use 0 to pick a free port. "
-        "Disabled by default. Requires the grpcio and xds-protos packages.",
+        "Disabled by default. Requires the grpcio and protobuf packages.",
     ),
     click.option(
         "--check-allow",

@@ -7,6 +7,8 @@ values are omitted, and unknown fields are skipped.
 Source: protobuf.dev/programming-guides/encoding.
 """
 
+import struct
+
 from waypost.errors import ProtocolViolation
 
 _VARINT = 0
@@ -40,6 +42,11 @@ def chosen(field: int, value: int) -> bytes:
     field is set.
     """
     return varint(field << 3 | _VARINT) + varint(value)
+
+
+def double(field: int, value: float) -> bytes:
+    """Encode a double field."""
+    return varint(field << 3 | _FIXED64) + struct.pack("<d", value)
 
 
 def octets(field: int, value: bytes) -> bytes:

@@ -19,8 +19,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable
-from importlib import import_module
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -36,7 +35,7 @@ from waypost._server.api.xds.endpoints import (
     split_localities,
 )
 from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
-from waypost._server.interop import protobuf
+from waypost._server.api.xds.schema import ENUMS, TYPE_PREFIX, Message, encode, pack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
 from waypost.model import Record, Revision, ServiceName
@@ -44,11 +43,10 @@ from waypost.model import Record, Revision, ServiceName
 Kind = str
 """The type URL of a resource type."""
 
-_PREFIX: Final = "type.googleapis.com/"
-LDS: Final[Kind] = _PREFIX + "envoy.config.listener.v3.Listener"
-RDS: Final[Kind] = _PREFIX + "envoy.config.route.v3.RouteConfiguration"
-CDS: Final[Kind] = _PREFIX + "envoy.config.cluster.v3.Cluster"
-EDS: Final[Kind] = _PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
+LDS: Final[Kind] = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
+RDS: Final[Kind] = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
+CDS: Final[Kind] = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
+EDS: Final[Kind] = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
 """The resource types in the order in which updates are sent."""
@@ -66,11 +64,13 @@ _ENDPOINT_CACHE_MAX: Final = 32_768
 When one instance changes, the cache avoids re-encoding the other instances of the service. The size
 is sufficient for a large catalog.
 """
-_HTTP: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-_DOWNSTREAM_PROTOCOL: Final[dict[str, Any]] = {
-    "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}}
-}
-_BY_ADS: Final[dict[str, Any]] = {"ads": {}, "resource_api_version": "V3"}
+_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_MANAGER: Final = (
+    "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+)
+_ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
+_BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
+_HEALTH_NAMES: Final = {number: name for name, number in ENUMS["HealthStatus"].items()}
 log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 64
 """The maximum number of cached resources per service.
@@ -113,8 +113,8 @@ class Resource(msgspec.Struct, frozen=True, gc=False):
 class Assignments(msgspec.Struct, frozen=True):
     """The encoded localities of a service's clusters."""
 
-    whole: bytes = b""
-    pinned: dict[str, bytes] = {}
+    whole: tuple[bytes, ...] = ()
+    pinned: dict[str, tuple[bytes, ...]] = {}
     """The localities of each version to which a call can be pinned, in the order of the routes."""
 
 
@@ -125,55 +125,21 @@ def encode_resource(
     kind: Kind, name: str, service: ServiceName, assignments: Assignments = _EMPTY
 ) -> Resource:
     """Encode a service's resource of the given type, under the name that the client requested."""
-    value = _ENCODERS[kind](name, service, assignments)
-    body = protobuf.message(1, kind.encode()) + protobuf.message(2, value)
+    body = pack(kind, encode(short(kind), _BUILDERS[kind](name, service, assignments)))
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
     return Resource(name, version, body)
 
 
-def _message(module: str, name: str) -> Any:
-    """Import a generated protobuf class dynamically, because it has no type stubs."""
-    return getattr(import_module(module), name)
+def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
+    manager = {
+        "@type": _MANAGER,
+        "rds": {"route_config_name": name_of(service), "config_source": _BY_ADS},
+        "http_filters": [{"name": "router", "typed_config": {"@type": _ROUTER}}],
+    }
+    return {"name": name, "api_listener": {"api_listener": manager}}
 
 
-_Any = _message("google.protobuf.any_pb2", "Any")
-_Listener = _message("envoy.config.listener.v3.listener_pb2", "Listener")
-_RouteConfiguration = _message("envoy.config.route.v3.route_pb2", "RouteConfiguration")
-_Cluster = _message("envoy.config.cluster.v3.cluster_pb2", "Cluster")
-_Assignment = _message("envoy.config.endpoint.v3.endpoint_pb2", "ClusterLoadAssignment")
-_Locality = _message("envoy.config.endpoint.v3.endpoint_components_pb2", "LocalityLbEndpoints")
-_Endpoint = _message("envoy.config.endpoint.v3.endpoint_components_pb2", "LbEndpoint")
-_ConnectionManager = _message(
-    "envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2",
-    "HttpConnectionManager",
-)
-_Router = _message("envoy.extensions.filters.http.router.v3.router_pb2", "Router")
-
-_HttpOptions = _message(
-    "envoy.extensions.upstreams.http.v3.http_protocol_options_pb2", "HttpProtocolOptions"
-)
-
-
-def _encoded(message: Any) -> bytes:
-    encoded: bytes = message.SerializeToString(deterministic=True)
-    return encoded
-
-
-def _packed(message: Any) -> Any:
-    packed = _Any()
-    packed.Pack(message, deterministic=True)
-    return packed
-
-
-def _listener(name: str, service: ServiceName, _: Assignments) -> bytes:
-    manager = _ConnectionManager(
-        rds={"route_config_name": name_of(service), "config_source": _BY_ADS},
-        http_filters=[{"name": "router", "typed_config": _packed(_Router())}],
-    )
-    return _encoded(_Listener(name=name, api_listener={"api_listener": _packed(manager)}))
-
-
-def _routes(name: str, service: ServiceName, assignments: Assignments) -> bytes:
+def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
     cluster = name_of(service)
     pinned = [_pinned_route(service, version) for version in assignments.pinned]
     everything = {
@@ -181,41 +147,50 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> bytes:
         "domains": ["*"],
         "routes": [*pinned, {"match": {"prefix": ""}, "route": {"cluster": cluster}}],
     }
-    return _encoded(_RouteConfiguration(name=name, virtual_hosts=[everything]))
+    return {"name": name, "virtual_hosts": [everything]}
 
 
-def _pinned_route(service: ServiceName, version: str) -> dict[str, Any]:
+def _pinned_route(service: ServiceName, version: str) -> Message:
     value = {"safe_regex": {"regex": ".+"}} if version == _UNAVAILABLE else {"exact": version}
     match = {"prefix": "", "headers": [{"name": PIN_HEADER, "string_match": value}]}
     return {"match": match, "route": {"cluster": name_of(service, version)}}
 
 
-def _cluster(name: str, service: ServiceName, _: Assignments) -> bytes:
-    endpoints = name_of(service, version_of(name))
-    cluster = _Cluster(
-        name=name,
-        type="EDS",
-        eds_cluster_config={"eds_config": _BY_ADS, "service_name": endpoints},
-        lb_policy="ROUND_ROBIN",
-        connect_timeout={"seconds": CONNECT_TIMEOUT_S},
+def _cluster(name: str, service: ServiceName, _: Assignments) -> Message:
+    return {
+        "name": name,
+        "type": "EDS",
+        "eds_cluster_config": {
+            "eds_config": _BY_ADS,
+            "service_name": name_of(service, version_of(name)),
+        },
+        "lb_policy": "ROUND_ROBIN",
+        "connect_timeout": CONNECT_TIMEOUT_S,
         # Disable Envoy's panic mode, which sends traffic to unhealthy instances when only a few
         # instances are healthy. The registry already limits mass evictions and falls back to
         # suspect instances when necessary.
-        common_lb_config={"healthy_panic_threshold": {"value": 0}},
+        "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
         # Make Envoy connect to the instance with the protocol (HTTP/1 or HTTP/2) that the
         # downstream client used. This is required for gRPC calls, which need HTTP/2.
-        typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_DOWNSTREAM_PROTOCOL))},
-    )
-    return _encoded(cluster)
+        "typed_extension_protocol_options": {
+            _HTTP_OPTIONS: {
+                "@type": _HTTP_OPTIONS,
+                "use_downstream_protocol_config": {
+                    "http_protocol_options": {},
+                    "http2_protocol_options": {},
+                },
+            }
+        },
+    }
 
 
-def _assignment(name: str, _: ServiceName, assignments: Assignments) -> bytes:
+def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
     # A client may request a version after pinning has ended, until it receives the new routes.
     # Its pinned calls are then balanced like any other.
     version, localities = version_of(name), assignments.whole
     if version and assignments.pinned:
-        localities = assignments.pinned.get(version, b"")
-    return _encoded(_Assignment(cluster_name=name)) + localities
+        localities = assignments.pinned.get(version, ())
+    return {"cluster_name": name, "endpoints": localities}
 
 
 def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
@@ -236,40 +211,44 @@ def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps
                 spares.setdefault(endpoint.version, []).append(trusted)
         yield
     by_version = spares | by_version
-    pinned: dict[str, bytes] = {}
+    pinned: dict[str, tuple[bytes, ...]] = {}
     listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
     for version in sorted(listed_first[:PINNED_MAX]):
         pinned[version] = yield from _localities((yield from localities_of(by_version[version])))
-    return Assignments(whole, pinned | {_UNAVAILABLE: b""})
+    return Assignments(whole, pinned | {_UNAVAILABLE: ()})
 
 
-def _localities(localities: list[Locality]) -> Steps[bytes]:
-    """Encode a ``ClusterLoadAssignment``'s ``endpoints`` field."""
+def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
+    """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
     encoded: list[bytes] = []
     for locality in localities:
         place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
-        message = _Locality(locality=place, load_balancing_weight={"value": locality.weight})
-        parts = [_encoded(message)]
+        header = {
+            "locality": {key: value for key, value in place.items() if value},
+            "load_balancing_weight": locality.weight,
+        }
+        # Concatenating encoded messages merges their fields.
+        parts = [encode("LocalityLbEndpoints", header)]
         for endpoint in locality.endpoints:
             parts.append(_endpoint(endpoint))
             yield
-        encoded.append(protobuf.message(2, b"".join(parts)))
-    return b"".join(encoded)
+        encoded.append(b"".join(parts))
+    return tuple(encoded)
 
 
 @name_cache(_ENDPOINT_CACHE_MAX)
 def _endpoint(endpoint: XdsEndpoint) -> bytes:
-    """Encode one entry of a locality's ``lb_endpoints`` field."""
+    """Encode a locality that has only this endpoint."""
     address = {"address": endpoint.host, "port_value": endpoint.port}
-    message = _Endpoint(
-        endpoint={"address": {"socket_address": address}},
-        health_status=endpoint.health,
-        load_balancing_weight={"value": endpoint.weight},
-    )
-    return protobuf.message(2, _encoded(message))
+    entry = {
+        "endpoint": {"address": {"socket_address": address}},
+        "health_status": _HEALTH_NAMES[endpoint.health],
+        "load_balancing_weight": endpoint.weight,
+    }
+    return encode("LocalityLbEndpoints", {"lb_endpoints": [entry]})
 
 
-_ENCODERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
+_BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
 
 
 class ResourceCache:

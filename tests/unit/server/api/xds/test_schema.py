@@ -1,0 +1,85 @@
+"""Compare the server's field tables with Envoy's definitions."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any
+
+from envoy.config.cluster.v3 import cluster_pb2
+
+from tests.support.waiting import TIMEOUT_S
+from waypost._server.api.xds.schema import ENUMS, FIELDS, encode
+
+ROOTS = {
+    "Listener": "config.listener.v3.listener",
+    "RouteConfiguration": "config.route.v3.route",
+    "Cluster": "config.cluster.v3.cluster",
+    "ClusterLoadAssignment": "config.endpoint.v3.endpoint",
+    "HttpConnectionManager": (
+        "extensions.filters.network.http_connection_manager.v3.http_connection_manager"
+    ),
+    "Router": "extensions.filters.http.router.v3.router",
+    "HttpProtocolOptions": "extensions.upstreams.http.v3.http_protocol_options",
+}
+"""The modules of the messages that are sent inside an ``Any``."""
+
+
+def declaration_of(field: Any) -> str:
+    """Return a field of a generated class in the notation of ``FIELDS``."""
+    label = "repeated " if field.is_repeated else ""
+    name = field.name
+    if field.message_type and field.message_type.GetOptions().map_entry:
+        label, field = "map ", field.message_type.fields_by_name["value"]
+    scalars = {
+        field.TYPE_STRING: "string",
+        field.TYPE_BOOL: "bool",
+        field.TYPE_UINT32: "uint32",
+        field.TYPE_DOUBLE: "double",
+    }
+    named = field.message_type or field.enum_type
+    return f"{label}{named.name if named else scalars[field.type]} {name}"
+
+
+def compare(descriptor: Any) -> Iterator[str]:
+    """Compare a message and the types that it uses with the tables, and yield their names."""
+    yield descriptor.name
+    for number, declaration in FIELDS[descriptor.name].items():
+        field = descriptor.fields_by_number[number]
+        kind = declaration.split()[-2]
+        if kind == "Empty":
+            declaration = declaration.replace(kind, field.message_type.name)  # noqa: PLW2901
+        assert declaration == declaration_of(field)
+        if field.enum_type:
+            values = field.enum_type.values_by_name
+            assert ENUMS[kind] == {name: values[name].number for name in ENUMS[kind]}
+            yield kind
+        elif kind in FIELDS and kind != "Empty":
+            if declaration.startswith("map "):
+                field = field.message_type.fields_by_name["value"]
+            yield from compare(field.message_type)
+
+
+def test_tables_match_envoys_definitions() -> None:
+    compared = {"Empty"}
+    for name, module in ROOTS.items():
+        compared.update(compare(getattr(import_module(f"envoy.{module}_pb2"), name).DESCRIPTOR))
+
+    assert compared == {*FIELDS, *ENUMS}
+
+
+def test_fractions_survive_encoding() -> None:
+    fields = {
+        "connect_timeout": 1.025,
+        "common_lb_config": {"healthy_panic_threshold": {"value": 12.5}},
+    }
+
+    cluster = cluster_pb2.Cluster.FromString(encode("Cluster", fields))
+
+    assert cluster.connect_timeout.ToMilliseconds() == 1_025
+    assert cluster.common_lb_config.healthy_panic_threshold.value == 12.5
+
+
+def test_server_needs_no_generated_classes() -> None:
+    code = "import sys; sys.modules['envoy'] = None; import waypost._server.api.xds.server"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT_S)
