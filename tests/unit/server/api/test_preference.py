@@ -110,7 +110,7 @@ async def test_xds_call_can_be_pinned_to_a_suspect_version(server: LocalServer) 
 
     pinned = at_once(assignments_of(catalog.records("web"), catalog.routing("web"))).pinned
 
-    assert b"127.0.0.1" in pinned["bad"]
+    assert b"127.0.0.1" in b"".join(pinned["bad"])
 
 
 async def test_rollout_waits_while_the_old_version_is_suspect(server: LocalServer) -> None:
