@@ -105,6 +105,17 @@ def node_command(directory: Path, script: Path, *packages: str) -> list[str]:
     return [installed("node", "nodejs"), str(shutil.copy(script, directory))]
 
 
+def go_program(source: Path, *modules: str) -> str:
+    """Compile a Go file with these versions of its modules, and return the program's path."""
+
+    def build(directory: Path) -> None:
+        shutil.copy(source, directory)
+        for step in (["mod", "init", "program"], ["get", *modules], ["build", "-mod=mod"]):
+            subprocess.run([installed("go", "golang-go"), *step], cwd=directory, check=True)
+
+    return str(cached([source.read_text(), *modules], build) / "program")
+
+
 def java_class_path(pom: Path, *sources: Path) -> str:
     """Compile sources against the dependencies in a Maven file, and return the class path."""
 

@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 
 from tests.support.clients.program import Program
-from tests.support.downloads import cached, installed, java_class_path
+from tests.support.downloads import cached, go_program, installed, java_class_path
 from tests.support.waiting import poll_until
 
 HERE = Path(__file__).parent
@@ -78,9 +78,7 @@ def _js() -> list[str]:
 
 
 def _go() -> list[str]:
-    go = installed("go", "golang-go")
-    steps = ["mod", "init", "client"], ["get", GO], ["build", "-mod=mod"]
-    return [str(_built([HERE / "go_client.go"], *([go, *step] for step in steps)) / "client")]
+    return [go_program(HERE / "go_client.go", GO)]
 
 
 def _java(kind: str, home: Path) -> list[str]:
