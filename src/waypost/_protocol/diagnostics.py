@@ -6,7 +6,7 @@ import msgspec
 
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.routing import RoutingRule, Split
-from waypost._protocol.traffic import OVERDUE_S
+from waypost._protocol.traffic import OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
@@ -86,19 +86,35 @@ class PastService(msgspec.Struct, frozen=True):
 
 
 class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
-    """The attempts that consumers have reported for about the last 30 seconds."""
+    """The attempts of about the last 30 seconds, and the calls that found no instance.
+
+    An attempt that both a consumer and a provider report counts once.
+    """
 
     rate: float
     """The number of attempts per second."""
     error_rate: float
     """The share of the attempts that failed, from 0 to 1."""
     p50_ms: float | None
-    """The median latency of the attempts that did not fail, or None if there are none."""
+    """The median latency of the attempts that did not fail, or None if no source has timed any."""
     p99_ms: float | None
     requests: int
     errors: int
     overdue: int
     """The attempts that had no response after 5 seconds. The other figures omit open attempts."""
+    statuses: dict[str, int]
+    """The errors and then the client errors by status, each with the most frequent first.
+
+    A status is an HTTP status, a gRPC code, or one of ``no_instance``, ``connect``, ``reset``,
+    ``timeout``, ``canceled``, ``exception`` and ``unknown``.
+    """
+    sources: list[TrafficSource]
+    """The kinds of programs that have reported. Calls that none of them sees are missing."""
+    unaccounted: float | None
+    """The share of the providers' requests that no consumer accounts for, from 0 to 1.
+
+    The value is None if no provider reports, so that an unknown number of calls may be missing.
+    """
 
     @property
     def has_hangs(self) -> bool:
@@ -182,6 +198,8 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     instances: list[InstanceTraffic]
     consumers: list[ConsumerTraffic] | None
     """The traffic by consumer, or None if the client may not see the service's consumers."""
+    providers: TrafficFigures | None = None
+    """The current traffic exactly as the providers report it, or None if they report none."""
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):

@@ -5,6 +5,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.routing import ACTIVE_STATES, RolloutState
+from waypost._protocol.traffic import TrafficSource
 from waypost.model import ServiceName
 
 STEPS_DEFAULT: Final = (1.0, 10.0, 50.0, 100.0)
@@ -31,14 +32,20 @@ class VersionFigures(msgspec.Struct, frozen=True):
     Attributes:
         requests: The number of attempts, including retries.
         errors: The number of attempts that failed.
-        p50_ms: The median latency in milliseconds, or None if no attempt succeeded.
+        p50_ms: The median latency in milliseconds, or None if no source has timed an attempt.
         p90_ms: The 90th percentile of the latency. Both are rounded up by at most 26%.
+        sources: The kinds of programs that have reported. An attempt that both a consumer and a
+            provider report counts once.
+        unaccounted: The share of the providers' requests that no consumer accounts for, from 0
+            to 1, or None if no provider reports.
     """
 
     requests: int = 0
     errors: int = 0
     p50_ms: float | None = None
     p90_ms: float | None = None
+    sources: tuple[TrafficSource, ...] = ()
+    unaccounted: float | None = None
 
 
 class RolloutStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,8 @@ EXCEPTION: Final = "exception"
 """The provider's handler raised an exception, or the code in a consumer's ``with`` block did."""
 UNKNOWN: Final = "unknown"
 """The source does not say why the attempt failed."""
+NO_INSTANCE: Final = "no_instance"
+"""The call found no instance. Only figures use this label, because the call had no attempt."""
 
 FAILURES: Final = frozenset((
     CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN,

@@ -14,7 +14,9 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
     seen = {name: Counts() for name in cluster.names}
     for name, total in seen.items():
 
-        def note(_: str, called: str, by_version: dict[str, Counts], total: Counts = total) -> None:
+        def note(
+            _: str, called: str, by_version: dict[str, Counts], _source: str, total: Counts = total
+        ) -> None:
             if called == service:
                 total.add(by_version["1"])
 

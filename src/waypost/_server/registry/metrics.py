@@ -153,37 +153,57 @@ GROUPS: Final = {
         Definition(
             "waypost_traffic_requests_total",
             "counter",
-            "Attempts that this node's clients have reported.",
-            ("service", "version"),
+            "Attempts that this node's clients have reported. The source 'provider' has only those "
+            "that no consumer accounts for, so the sum counts each attempt once.",
+            ("service", "version", "source"),
         ),
         Definition(
             "waypost_traffic_errors_total",
             "counter",
             "Reported attempts that failed, timed out or were rejected because of overload.",
-            ("service", "version"),
+            ("service", "version", "source"),
         ),
         Definition(
             "waypost_traffic_client_errors_total",
             "counter",
             "Reported attempts that received a client error, such as 404.",
-            ("service", "version"),
+            ("service", "version", "source"),
+        ),
+        Definition(
+            "waypost_traffic_statuses_total",
+            "counter",
+            "Reported errors and client errors by status, such as 503, UNAVAILABLE or timeout.",
+            ("service", "version", "source", "status"),
+        ),
+        Definition(
+            "waypost_traffic_no_instance_total",
+            "counter",
+            "Reported calls that found no instance, and therefore had no attempt.",
+            ("service", "source"),
+        ),
+        Definition(
+            "waypost_traffic_unaccounted_ratio",
+            "gauge",
+            "The share of the providers' requests that no consumer accounts for, as reported to "
+            "any node. A service whose providers do not report has no series.",
+            ("service",),
         ),
         Definition(
             "waypost_traffic_overdue_total",
             "counter",
             "Reported attempts that had no response after 5 seconds.",
-            ("service", "version"),
+            ("service", "version", "source"),
         ),
         Definition(
             "waypost_traffic_latency_seconds",
             "histogram",
             "Latency of the reported attempts that did not fail.",
-            ("service", "version"),
+            ("service", "version", "source"),
         ),
         Definition(
             "waypost_traffic_calls_failing",
             "gauge",
-            "Services whose Python consumers report failing calls. Other services have no series.",
+            "Services whose calls fail, as reported to any node. Other services have no series.",
             ("service",),
         ),
         Definition(

@@ -38,7 +38,7 @@ class TrafficHarness:
         self.server, self.traffic = server, server.features.traffic
         self.address = str(server.native_address)
         self.seen: list[tuple[str, str, dict[str, Counts]]] = []
-        self.traffic.on_counts.append(lambda *each: self.seen.append(each))
+        self.traffic.on_counts.append(lambda *each: self.seen.append(each[:3]))
 
     async def close_slots(self) -> None:
         """Move the clock to the time at which the current slot is complete."""
@@ -116,7 +116,7 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
         samples = {
             k: v for family in parse_metrics(text).values() for k, v in family.samples.items()
         }
-        labels = frozenset({"service": "orders", "version": "1"}.items())
+        labels = frozenset({"service": "orders", "version": "1", "source": "python"}.items())
         names = ("requests_total", "errors_total", "latency_seconds_count")
         assert [samples[f"waypost_traffic_{name}", labels] for name in names] == [20, 5, 15]
         if promtool := shutil.which("promtool"):

@@ -6,7 +6,7 @@ less often clients are asked to send them, which bounds the share of the node's 
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -19,8 +19,10 @@ from waypost._protocol.traffic import (
     Counts,
     InstanceCounts,
     TrafficReport,
+    TrafficSource,
 )
 from waypost._server.catalog.permissions import may_request
+from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
@@ -29,7 +31,7 @@ from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid, Overloaded
-from waypost.model import ServiceName, validate_service
+from waypost.model import Revision, ServiceName, validate_service
 
 ROWS_PER_S: Final = 4_000
 """The rate of reported instances above which clients report less often. It takes 4% of a core."""
@@ -53,13 +55,21 @@ _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
 _REQUESTS_MAX: Final = 10**8
 """The most attempts on one instance in one report. No process is nearly that fast."""
+_RESCAN_S: Final = 0.001
+"""The pause per instance between two scans for a service's versions. A scan takes 0.1% of it."""
 
-OnCounts = Callable[[str, ServiceName, dict[str, Counts]], None]
-"""A callback that receives an identity, a service and the attempts by version.
+OnCounts = Callable[[str, ServiceName, dict[str, Counts], TrafficSource], None]
+"""A callback that receives an identity, a service, the attempts by version and their source.
 
 The counts are uncapped, exclude pinned calls, and must not be changed. The identity is "" for a
 client without a token.
 """
+
+
+class _Versions(NamedTuple):
+    revision: Revision
+    scanned_s: float
+    names: frozenset[str]
 
 
 class _Relayed(msgspec.Struct, array_like=True, gc=False):
@@ -98,6 +108,7 @@ class Traffic:
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
         self._own_slot, self._own_rows = 0, SharedLimit(ROWS_PER_SLOT_MAX)
+        self._versions: dict[ServiceName, _Versions] = {}
         self._unrelayed: list[_Relayed] = []
         self._unrelayed_rows = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -149,7 +160,7 @@ class Traffic:
         report.services = {name: rows for name, rows in known.items() if rows}
         now_s = self._now_s()
         self._admit(identity, report, now_s)
-        size = self._add(Reporter(identity, report.consumer, is_own=True), report, now_s)
+        size = self._add(Reporter(identity, report.consumer, True, report.source), report, now_s)
         self._own_rows.add(identity, size)
         if report.services or report.calls:
             self._unrelayed.append(_Relayed(identity, now_s, report))
@@ -183,18 +194,32 @@ class Traffic:
         for row in rows:
             if row.id not in records:
                 row.id = ""
-            if row.version in versions or (
-                row.id and records[row.id].instance.version == row.version
+            if (
+                row.version in versions
+                or (row.id and records[row.id].instance.version == row.version)
+                or row.version in self._registered_versions(name, len(records))
             ):
                 known.append(row)
         return known
+
+    def _registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
+        """Return the versions of a service's instances, for the sources that know no instance."""
+        catalog, scan, now_s = self._catalog(), self._versions.get(name), self._now_s()
+        if (revision := catalog.service_revision(name)) is None:
+            return frozenset()
+        if scan is None or (
+            scan.revision != revision and now_s - scan.scanned_s >= instances * _RESCAN_S
+        ):
+            names = frozenset(rows_by_version(catalog.rows(name)))
+            scan = self._versions[name] = _Versions(revision, now_s, names)
+        return scan.names
 
     async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
         sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
         async for each in cooperatively(reports if self.is_collected else []):
-            reporter = Reporter(each.identity, each.report.consumer, is_own=False)
+            reporter = Reporter(each.identity, each.report.consumer, False, each.report.source)
             self._add(reporter, each.report, now_s - (sent_s - each.received_s))
         return b""
 
@@ -212,10 +237,13 @@ class Traffic:
             if has_pinned:
                 by_version = _by_version([row for row in rows if not row.is_pinned])
             for callback in self.on_counts:
-                callback(reporter.identity, name, by_version)
+                callback(reporter.identity, name, by_version, reporter.source)
             size += 2 * len(by_version)
         for name, calls in report.calls.items():
             self.call_health.add(reporter.identity, name, calls, ended_s)
+            if calls.no_instance and reporter.source != "provider":
+                self.store.add_unrouted(reporter, name, calls.no_instance, period)
+                size += 2
         size += len(report.calls)
         self._rows += size
         return size
@@ -238,6 +266,8 @@ class Traffic:
         complete_s = now_s - max(interval_s, self._wait_s) - _LATE_S
         is_closing = self._closing is not None and not self._closing.done()
         if complete_s >= (self.store.end + 1) * SLOT_S and not is_closing:
+            exists = self._catalog().service
+            self._versions = {name: scan for name, scan in self._versions.items() if exists(name)}
             steps = self.store.close_until(complete_s)
             if self.store.services:
                 self._closing = asyncio.create_task(in_slices(steps))

@@ -7,19 +7,25 @@ a consumer reports, nor on the time at which they are read.
 Closing a slot applies the caps of ``majority``, and appends a point to the series of the service
 and of each version. The last few slots also keep their sums by instance and consumer.
 
+The consumers' side and the providers are stored apart, and merged when they are read. The two sides
+never divide a call among the slots in quite the same way, so current figures merge whole windows.
+
 Every limit favors the tenants that use the least memory, and marks the results as partial.
 """
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import floor, isnan, nan
 from typing import Final, NamedTuple, TypeVar
 
+import msgspec
+
 from waypost._protocol.diagnostics import TrafficSeries, TrafficSummary
-from waypost._protocol.traffic import Counts, InstanceCounts
+from waypost._protocol.statuses import NO_INSTANCE
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.majority import AGREED, Verdict, compare
-from waypost._server.features.traffic.sums import Sums, rounded, total_of
+from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, total_of
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import CacheShares, SharedLimit, tenant_of
 from waypost.model import InstanceId, ServiceName
@@ -39,10 +45,12 @@ VERSIONS_MAX: Final = 16
 ROWS_MAX: Final = 20_000
 """The maximum number of sums per slot by version, and separately by instance or consumer.
 
-Each half takes up to 10 MB.
+Each half takes up to 26 MB.
 """
 CONSUMERS_MAX: Final = 1_000
 """The maximum number of consumers of a service per slot, which keeps a response small."""
+NO_VERSION: Final = "\0"
+"""The key that takes the place of a version for the calls that found no instance."""
 _FIELDS: Final = 4
 _NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
 _K = TypeVar("_K")
@@ -56,10 +64,18 @@ class Series:
     def __init__(self, slot: int) -> None:
         self.last = slot
         """The latest slot with a report, which may still be open."""
-        self.own = Counts()
-        """All attempts that this node's own clients have reported."""
+        self.own: dict[TrafficSource, Sums] = {}
+        """The attempts that this node's own clients have reported, for counters that nodes can sum.
+
+        The providers' entry has only their excess. A service's total has only the calls that found
+        no instance.
+        """
         self._points = array("f")
         self._end = 0
+
+    def counter(self, source: TrafficSource) -> Sums:
+        """Return an entry of ``own``."""
+        return self.own.get(source) or self.own.setdefault(source, Sums(is_counter=True))
 
     def append(self, slot: int, sums: Sums) -> None:
         if self._points:
@@ -87,13 +103,19 @@ class ServiceSlot:
     """The attempts on one service during one slot."""
 
     __slots__ = ("began_s", "capped", "consumers", "instances", "is_disputed", "is_partial",
-                 "reported", "versions")  # fmt: skip
+                 "own_served", "reported", "served", "served_by_instance", "versions")  # fmt: skip
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
         self.reported: dict[tuple[str, str], Sums] = {}
         """The sums by version and identity. Closing the slot replaces them with ``versions``."""
         self.versions: dict[str, Sums] = {}
+        """The capped sums of the consumers' side."""
+        self.served: dict[str, Sums] = {}
+        """The providers' sums by version. Each sees other requests, so they do not vote."""
+        self.served_by_instance: dict[tuple[InstanceId, str], Sums] = {}
+        self.own_served: dict[str, float] = {}
+        """The part of each version's reports in ``served`` that this node has received."""
         self.instances: dict[tuple[InstanceId, str], Sums] = {}
         """The sums by instance and version, of the reports that begin in this slot.
 
@@ -110,6 +132,10 @@ class Window(NamedTuple):
 
     slots: list[ServiceSlot]
     seconds: float
+
+    def versions(self) -> dict[str, Sums]:
+        """Return the attempts of both sides by version."""
+        return _merged(self.slots)
 
 
 class StoredService:
@@ -141,6 +167,7 @@ class Reporter(NamedTuple):
     consumer: str
     is_own: bool
     """Whether the client is connected to this node."""
+    source: TrafficSource = "python"
 
 
 class TrafficStore:
@@ -173,8 +200,10 @@ class TrafficStore:
         if service is None:
             return
         for version, counts in by_version.items():
-            if (series := self._version(service, version, latest)) and reporter.is_own:
-                series.own.add(counts)
+            is_total = version == NO_VERSION
+            series = service.total if is_total else self._version(service, version, latest)
+            if series and reporter.is_own and reporter.source != "provider":
+                series.counter(reporter.source).add_counts(counts, reporter.source)
         for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
             from_s, to_s = max(began_s, number * SLOT_S), min(ended_s, (number + 1) * SLOT_S)
             if to_s <= from_s:
@@ -182,17 +211,26 @@ class TrafficStore:
             share, opened = (to_s - from_s) / (ended_s - began_s), self._open[number]
             slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
             slot.began_s = min(slot.began_s, from_s)
-            slot.is_partial |= not by_version.keys() <= service.versions.keys()
-            _add_totals(opened, slot, reporter, by_version, share)
-            if not slot.reported:  # The service may have no figures to mark as partial.
+            slot.is_partial |= not by_version.keys() <= {NO_VERSION, *service.versions}
+            add = _add_served if reporter.source == "provider" else _add_totals
+            add(opened, slot, reporter, by_version, share)
+            if not (slot.reported or slot.served):  # There may be no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
             if rows:  # Dividing the instances among the slots would double the cost of a report.
                 share = (ended_s - from_s) / (ended_s - began_s)
-                weight = service.verdict.weights.get(reporter.identity, 1.0)
-                latency_weight = service.verdict.latency_weights.get(reporter.identity, 1.0)
+                verdict = AGREED if reporter.source == "provider" else service.verdict
+                weight = verdict.weights.get(reporter.identity, 1.0)
+                latency_weight = verdict.latency_weights.get(reporter.identity, 1.0)
                 shares = share * weight, share * latency_weight
-                _add_instances(opened, slot, reporter.identity, rows, shares)
+                _add_instances(opened, slot, reporter, rows, shares)
                 rows = []
+
+    def add_unrouted(
+        self, reporter: Reporter, name: ServiceName, count: int, period: tuple[float, float]
+    ) -> None:
+        """Add calls that found no instance. The service does not have to exist."""
+        counts = Counts(count, count, statuses={NO_INSTANCE: count})
+        self.add(reporter, name, [], {NO_VERSION: counts}, period)
 
     def note_dropped(self, name: ServiceName, now_s: float) -> None:
         """Mark the figures of a service as partial, because a report was not stored."""
@@ -261,9 +299,10 @@ class TrafficStore:
             for name, slot in self._open.pop(number).services.items():
                 if (service := self.services.get(name)) is not None:
                     yield from _close(service, number, slot)
-        self.end = end
+        before, self.end = self.end, end
         for name in list(self.services):
             if (service := self.services.get(name)) is not None:
+                _count_excess(service, before, end)
                 self._expire(name, service)
             yield
 
@@ -286,7 +325,7 @@ class TrafficStore:
         if service is None:
             return None
         slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
-        if not any(slot.versions for slot in slots):
+        if not any(slot.versions or slot.served for slot in slots):
             return None
         # Traffic that has just begun is not averaged over the time before it began.
         has_begun = not any(service.total.read(start - SPARKLINE_SLOTS, start).rate)
@@ -302,34 +341,52 @@ class TrafficStore:
             summary, window = None, self.window(name)
             if window is not None:
                 slots = window.slots
-                total = total_of(sums for slot in slots for sums in slot.versions.values())
+                total = total_of(window.versions().values())
                 recent = service.total.read(self.end - SPARKLINE_SLOTS, self.end)
-                figures = total.figures(window.seconds)
                 summary = TrafficSummary(
-                    figures.rate,
-                    figures.error_rate,
-                    figures.p50_ms,
-                    figures.p99_ms,
-                    figures.requests,
-                    figures.errors,
-                    figures.overdue,
-                    recent.rate,
-                    any(slot.is_disputed for slot in slots),
-                    any(slot.is_partial for slot in slots),
+                    **msgspec.structs.asdict(total.figures(window.seconds)),
+                    sparkline=recent.rate,
+                    is_disputed=any(slot.is_disputed for slot in slots),
+                    is_partial=any(slot.is_partial for slot in slots),
                 )
             service.summary = self.end, summary
         return service.summary[1]
 
-    def is_disputed(self, name: ServiceName) -> bool:
-        """Return True if the identities disagreed about a service in one of its latest slots."""
-        service = self.services.get(name)
-        return service is not None and any(slot.is_disputed for slot in service.recent.values())
-
-    def own_counts(self) -> Iterator[tuple[ServiceName, str, Counts]]:
-        """Yield the attempts of this node's own clients by service and version."""
+    def own_counts(self) -> Iterator[tuple[ServiceName, str, TrafficSource, Sums]]:
+        """Yield the attempts of this node's own clients by service, version and source."""
         for name, service in list(self.services.items()):
-            for version, series in list(service.versions.items()):
-                yield name, version, series.own
+            for version, series in [(NO_VERSION, service.total), *service.versions.items()]:
+                for source, sums in list(series.own.items()):
+                    yield name, version, source, sums
+
+
+def _by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
+    parts = defaultdict[str, list[Sums]](list)
+    for table in tables:
+        for version, sums in table.items():
+            parts[version].append(sums)
+    return {version: total_of(some) for version, some in parts.items()}
+
+
+def _merged(slots: list[ServiceSlot]) -> dict[str, Sums]:
+    called = _by_version(slot.versions for slot in slots)
+    served = _by_version(slot.served for slot in slots)
+    return {each: merge(called.get(each), served.get(each)) for each in called | served}
+
+
+def _count_excess(service: StoredService, before: int, end: int) -> None:
+    """Add this node's part of the providers' excess to its counters, for each new window."""
+    if not any(slot.own_served for slot in service.recent.values()):
+        return
+    for last in range(before, min(end, max(service.recent) + WINDOW_SLOTS)):
+        slots = [slot for at, slot in service.recent.items() if last - WINDOW_SLOTS < at <= last]
+        called = _by_version(slot.versions for slot in slots)
+        for version, served in _by_version(slot.served for slot in slots).items():
+            own = sum(slot.own_served.get(version, 0) for slot in slots)
+            if own and (series := service.versions.get(version)):
+                # Every slot is part of several windows.
+                share = own / (served.requests + served.overdue) / WINDOW_SLOTS
+                series.counter("provider").add(excess(called.get(version) or Sums(), served), share)
 
 
 def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
@@ -355,21 +412,40 @@ def _add_totals(
             if each is None:
                 slot.is_partial = True
             else:
-                each.add_counts(counts, share, share)
+                each.add_counts(counts, reporter.source, share, share)
+
+
+def _add_served(
+    opened: _OpenSlot,
+    slot: ServiceSlot,
+    reporter: Reporter,
+    by_version: dict[str, Counts],
+    share: float,
+) -> None:
+    rows, served = opened.version_rows, slot.served
+    for version, counts in by_version.items():
+        if sums := served.get(version) or _create(rows, served, version, reporter.identity):
+            sums.add_counts(counts, "provider", share, share)
+            if reporter.is_own:
+                own = (counts.requests + counts.overdue) * share
+                slot.own_served[version] = slot.own_served.get(version, 0) + own
+        else:
+            slot.is_partial = True
 
 
 def _add_instances(
     opened: _OpenSlot,
     slot: ServiceSlot,
-    identity: str,
+    reporter: Reporter,
     rows: list[InstanceCounts],
     shares: tuple[float, float],
 ) -> None:
-    instances = slot.instances
+    identity, source = reporter.identity, reporter.source
+    instances = slot.served_by_instance if source == "provider" else slot.instances
     for row in rows:
         key = row.id, row.version
         if sums := instances.get(key) or _create(opened.detail_rows, instances, key, identity):
-            sums.add_counts(row.counts, *shares)
+            sums.add_counts(row.counts, source, *shares)
         else:
             slot.is_partial = True
 
@@ -396,10 +472,12 @@ def _close(service: StoredService, number: int, slot: ServiceSlot) -> Steps[None
             total = total_of((total, verdict.apply(identity, sums)))
             yield
         slot.versions[version] = total
+    merged = _merged([slot])
+    for version, total in merged.items():
         if (series := service.versions.get(version)) is not None:
             series.append(number, total)
     slot.reported = {}
     slot.capped = {identity for verdict in verdicts for identity in verdict.latency_weights}
     slot.is_disputed = any(verdict.is_disputed for verdict in verdicts)
-    service.total.append(number, total_of(slot.versions.values()))
+    service.total.append(number, total_of(merged.values()))
     service.recent[number] = slot

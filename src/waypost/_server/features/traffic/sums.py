@@ -1,43 +1,116 @@
-"""Sums of reported attempts, which can be split between time slots and scaled."""
+"""Sums of reported attempts, which can be split between time slots and scaled.
+
+A call may be reported twice: on the consumers' side, and by the provider that serves it. Reports
+carry no request ids, so ``merge`` subtracts. It returns the consumers' side, plus the requests,
+errors and latencies that the providers have in excess of it.
+"""
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from operator import add
-from typing import Final
+from typing import Final, get_args
 
 from waypost._protocol.diagnostics import TrafficFigures
-from waypost._protocol.traffic import BUCKETS, Counts, upper_bound_s
+from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
+from waypost._protocol.traffic import BUCKETS, Counts, TrafficSource, upper_bound_s
 
-_EMPTY: Final = array("f", [0.0] * BUCKETS)
+STATUSES_MAX: Final = 10
+"""The number of statuses in a sum from which further failures count as "unknown".
+
+Client errors may only fill half of it, so that they cannot displace the failures.
+"""
+_FAILURES: Final = FAILURES | {NO_INSTANCE}
+_ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
+"""The statuses that ``excess`` and the views depend on."""
+_BITS: Final[dict[TrafficSource, int]] = {
+    source: 1 << at for at, source in enumerate(get_args(TrafficSource))
+}
+_EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 
 
 class Sums:
-    """The equivalent of ``Counts`` with fractional numbers, and a fixed size of 450 bytes."""
+    """The equivalent of ``Counts`` with fractional numbers. It takes 0.6 to 1.3 KB."""
 
-    __slots__ = ("errors", "latency", "overdue", "requests")
+    __slots__ = ("client_errors", "errors", "latency", "overdue", "requests", "served",
+                 "source_bits", "statuses", "unaccounted")  # fmt: skip
 
-    def __init__(self) -> None:
-        self.requests = self.errors = self.overdue = 0.0
-        self.latency = _EMPTY[:]
+    def __init__(self, *, is_counter: bool = False) -> None:
+        """A counter grows forever, so its histogram needs double precision."""
+        self.requests = self.errors = self.client_errors = self.overdue = 0.0
+        self.served = self.unaccounted = 0.0
+        """The providers' requests, and those among them that no consumer accounts for."""
+        self.latency = _EMPTY["d" if is_counter else "f"][:]
+        self.statuses: dict[str, float] = {}
+        self.source_bits = 0
 
-    def add_counts(self, counts: Counts, share: float, latency_share: float) -> None:
+    def add_counts(
+        self, counts: Counts, source: TrafficSource, share: float = 1, latency_share: float = 1
+    ) -> None:
         """Add a share of a report's attempts, and a share of its histogram."""
         self.requests += counts.requests * share
-        self.errors += counts.errors * share
         self.overdue += counts.overdue * share
+        self.source_bits |= _BITS[source]
         latency = self.latency
         for bucket, count in counts.latency.items():
             latency[bucket] += count * latency_share
+        if counts.errors or counts.client_errors:
+            self.errors += counts.errors * share
+            self.client_errors += counts.client_errors * share
+            self._add_statuses(counts.statuses, share)
+
+    def add(self, other: "Sums", factor: float = 1) -> None:
+        """Add a multiple of other sums."""
+        self._add_counters(other, factor)
+        for bucket, count in enumerate(other.latency):
+            if count:
+                self.latency[bucket] += count * factor
+
+    def _add_counters(self, other: "Sums", factor: float) -> None:
+        self.requests += other.requests * factor
+        self.errors += other.errors * factor
+        self.client_errors += other.client_errors * factor
+        self.overdue += other.overdue * factor
+        self.served += other.served * factor
+        self.unaccounted += other.unaccounted * factor
+        self.source_bits |= other.source_bits
+        self._add_statuses(other.statuses, factor)
+
+    def _add_statuses(self, added: Mapping[str, float], factor: float) -> None:
+        statuses = self.statuses
+        for status, count in added.items():
+            is_failure = status in _FAILURES
+            has_room = len(statuses) < (STATUSES_MAX if is_failure else STATUSES_MAX // 2)
+            if has_room or status in statuses or status in _ALWAYS_LISTED:
+                statuses[status] = statuses.get(status, 0) + count * factor
+            elif is_failure:
+                statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + count * factor
 
     def scaled(self, factor: float, latency_factor: float) -> "Sums":
         """Return a copy in which the counts and the histogram are multiplied by the factors."""
         copy = Sums()
-        copy.requests, copy.errors = self.requests * factor, self.errors * factor
+        copy._add_counters(self, factor)
         copy.overdue = self.overdue * latency_factor
         copy.latency = array("f", [count * latency_factor for count in self.latency])
         return copy
+
+    @property
+    def sources(self) -> list[TrafficSource]:
+        """The kinds of programs that have reported the attempts."""
+        return [source for source, bit in _BITS.items() if self.source_bits & bit]
+
+    @property
+    def unaccounted_share(self) -> float | None:
+        """The share of the providers' requests that no consumer accounts for, if they report."""
+        return round(self.unaccounted / self.served, 3) if self.served else None
+
+    def by_status(self) -> dict[str, float]:
+        """Return the errors and then the client errors by status, the most frequent first."""
+        statuses = self.statuses.copy()
+        if (unlabeled := self.errors - sum(_part(statuses, are_failures=True).values())) > 1e-6:
+            statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + unlabeled
+        return dict(sorted(statuses.items(), key=lambda each: (each[0] not in _FAILURES, -each[1])))
 
     def quantile_bucket(self, quantile: float) -> float | None:
         """Return a quantile of the latency as a fractional bucket, or None if there is no data."""
@@ -63,6 +136,9 @@ class Sums:
             round(self.requests),
             round(self.errors),
             round(self.overdue),
+            {status: round(count) for status, count in self.by_status().items() if round(count)},
+            self.sources,
+            self.unaccounted_share,
         )
 
 
@@ -72,15 +148,56 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     if not others:
         return first
     total = Sums()
-    total.requests, total.errors, total.overdue = first.requests, first.errors, first.overdue
+    total._add_counters(first, 1)
     latency = first.latency.tolist()
     for part in others:
-        total.requests += part.requests
-        total.errors += part.errors
-        total.overdue += part.overdue
+        total._add_counters(part, 1)
         latency = list(map(add, latency, part.latency))
     total.latency = array("f", latency)
     return total
+
+
+def merge(called: Sums | None, served: Sums | None) -> Sums:
+    """Return the attempts that the consumers' side or the providers have reported, each once."""
+    if served is None:
+        return called or Sums()
+    return total_of((called, excess(called, served))) if called else excess(Sums(), served)
+
+
+def excess(called: Sums, served: Sums) -> Sums:
+    """Return the part of the providers' sums that the consumers' side does not have."""
+    unreached = called.statuses.get(CONNECT, 0)
+    part = served.scaled(0, _missing_share(sum(called.latency), sum(served.latency)))
+    share = _missing_share(called.requests - unreached, served.requests)
+    part.served = served.requests
+    part.requests = part.unaccounted = served.requests * share
+    part.overdue = max(0, served.overdue - called.overdue)
+    # A consumer knows better why it has left a request. For example, a hedge may have won.
+    explained = served.statuses.get(CANCELED, 0) * (1 - share)
+    part.errors = max(0, served.errors - explained - (called.errors - unreached))
+    part.client_errors = max(0, served.client_errors - called.client_errors)
+    surplus = {
+        status: count * (share if status == CANCELED else 1) - called.statuses.get(status, 0)
+        for status, count in served.statuses.items()
+    }
+    part.statuses = {}
+    # The sides may label one error differently, such as "500" and "exception".
+    for total, are_failures in (part.errors, True), (part.client_errors, False):
+        if total and (some := _part(surplus, are_failures=are_failures)):
+            part._add_statuses(some, min(1, total / sum(some.values())))
+    return part
+
+
+def _missing_share(called: float, served: float) -> float:
+    return max(0, 1 - called / served) if served else 0
+
+
+def _part(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
+    return {
+        status: count
+        for status, count in statuses.items()
+        if count > 0 and (status in _FAILURES) == are_failures
+    }
 
 
 def rounded(value: float) -> float:

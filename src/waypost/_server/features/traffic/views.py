@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from waypost._protocol.diagnostics import (
     ConsumerTraffic,
     InstanceTraffic,
@@ -15,16 +17,23 @@ from waypost._protocol.diagnostics import (
     TrafficSummary,
     VersionTraffic,
 )
-from waypost._protocol.traffic import BUCKETS, BUCKETS_PER_DOUBLING, Counts, upper_bound_s
+from waypost._protocol.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.store import SLOT_S, SLOTS, WINDOW_SLOTS, Series, Window
-from waypost._server.features.traffic.sums import Sums, total_of
+from waypost._server.features.traffic.store import (
+    NO_VERSION,
+    SLOT_S,
+    SLOTS,
+    WINDOW_SLOTS,
+    Series,
+    Window,
+)
+from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import ServiceName
 
 EXPORTED_MAX: Final = 1_000
-"""The maximum number of versions in the Prometheus metrics, which bounds label cardinality."""
+"""The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
 _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 """The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
 _K = TypeVar("_K", str, tuple[str, str])
@@ -58,8 +67,15 @@ async def service_traffic(
         version: each.read(end - SLOTS, end)
         async for version, each in cooperatively(list(service.versions.items()) if service else ())
     }
-    versions = await _figures(window, (p for slot in window.slots for p in slot.versions.items()))
-    instances = await _instance_traffic(window)
+    by_version = window.versions()
+    versions = await _figures(window, by_version.items())
+    instances = await _instance_traffic(window, by_version)
+    served = [sums for slot in window.slots for sums in slot.served.values()]
+    providers = None
+    if served and summary:
+        providers = replace(
+            total_of(served).figures(window.seconds), unaccounted=summary.unaccounted
+        )
     return ServiceTraffic(
         traffic.is_collected,
         summary.is_partial if summary else _has_dropped(traffic),
@@ -75,21 +91,40 @@ async def service_traffic(
         ],
         instances,
         None if shown_as is None else await consumer_traffic(window, shown_as),
+        providers,
     )
 
 
-async def _instance_traffic(window: Window) -> list[InstanceTraffic]:
-    parts = [part for slot in window.slots for part in slot.instances.items()]
-    if not parts:
-        return []
-    # These sums include whole reports, so scale their rates to add up to that of the service.
-    total = sum(sums.requests for slot in window.slots for sums in slot.versions.values())
-    whole = sum(sums.requests for _, sums in parts)
-    seconds = window.seconds * (whole / total if whole and total else 1)
-    figures = await _figures(window._replace(seconds=seconds), parts)
-    return [
-        InstanceTraffic(*key, each) async for key, each in cooperatively(figures.items()) if key[0]
-    ]
+async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list[InstanceTraffic]:
+    slots = window.slots
+    called = await _totals(part for slot in slots for part in slot.instances.items())
+    served = await _totals(part for slot in slots for part in slot.served_by_instance.items())
+    called_scale = _scale(called, (slot.versions for slot in slots))
+    served_scale = _scale(served, (slot.served for slot in slots))
+    rows: list[InstanceTraffic] = []
+    async for key in cooperatively(await sorted_cooperatively(called | served)):
+        instance_id, version = key
+        if not instance_id:
+            continue
+        own = served.get(key)
+        if key in called:
+            factor = served_scale / called_scale
+            sums = merge(called[key], own and own.scaled(factor, factor))
+        else:
+            sums = merge(None, own)
+        figures = sums.figures(window.seconds / (called_scale if key in called else served_scale))
+        if own and ("", version) in called and version in by_version:
+            # Some consumers cannot say which instance they call, but account for requests.
+            figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
+        rows.append(InstanceTraffic(instance_id, version, figures))
+    return rows
+
+
+def _scale(instances: dict[tuple[str, str], Sums], slots: Iterable[dict[str, Sums]]) -> float:
+    """Return the factor that makes the instances add up, although they have whole reports."""
+    whole = sum(sums.requests for sums in instances.values())
+    total = sum(sums.requests for slot in slots for key, sums in slot.items() if key != NO_VERSION)
+    return total / whole if whole and total else 1
 
 
 async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> list[ConsumerTraffic]:
@@ -104,11 +139,16 @@ async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> li
     return [ConsumerTraffic(name, each, name in capped) for name, each in figures.items()]
 
 
-async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K, TrafficFigures]:
-    """Add up the sums that have the same key, and return their figures in the order of the keys."""
+async def _totals(parts: Iterable[tuple[_K, Sums]]) -> dict[_K, Sums]:
     totals: dict[_K, Sums] = {}
     async for key, sums in cooperatively(parts):
         totals[key] = total_of((totals[key], sums)) if key in totals else sums
+    return totals
+
+
+async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K, TrafficFigures]:
+    """Add up the sums that have the same key, and return their figures in the order of the keys."""
+    totals = await _totals(parts)
     return {
         key: totals[key].figures(window.seconds)
         async for key in cooperatively(await sorted_cooperatively(totals))
@@ -118,28 +158,39 @@ async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K,
 async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> list[Metric]:
     """Return the uncapped attempts of this node's own clients, so that nodes can be summed."""
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
-    unlisted = 0
-    async for name, version, counts in cooperatively(traffic.store.own_counts()):
-        if not (counts.requests or counts.overdue) or not shows(name):
+    unlisted, store = 0, traffic.store
+    async for name, version, source, sums in cooperatively(store.own_counts()):
+        if not shows(name):
             continue
-        if len(samples["requests"]) == EXPORTED_MAX:
+        if len(samples["no_instance" if version == NO_VERSION else "requests"]) == EXPORTED_MAX:
             unlisted += 1
+        elif version == NO_VERSION:
+            samples["no_instance"].append(({"service": name, "source": source}, sums.requests))
+        else:
+            labels = {"service": name, "version": version, "source": source}
+            samples["requests"].append((labels, sums.requests))
+            samples["errors"].append((labels, sums.errors))
+            samples["client_errors"].append((labels, sums.client_errors))
+            samples["overdue"].append((labels, sums.overdue))
+            samples["latency"] += _histogram(labels, sums)
+            for status, count in sums.by_status().items():
+                samples["statuses"].append((labels | {"status": status}, count))
+    async for name in cooperatively(list(store.services)):
+        if not shows(name) or (summary := store.summary(name)) is None:
             continue
-        labels = {"service": name, "version": version}
-        samples["requests"].append((labels, counts.requests))
-        samples["errors"].append((labels, counts.errors))
-        samples["client_errors"].append((labels, counts.client_errors))
-        samples["overdue"].append((labels, counts.overdue))
-        samples["latency"] += _histogram(labels, counts)
-    async for name in cooperatively(list(traffic.store.services)):
-        if traffic.store.is_disputed(name) and shows(name):
+        if summary.is_disputed:
             samples["disputed"].append(({"service": name}, 1))
+        if summary.unaccounted is not None:
+            samples["unaccounted"].append(({"service": name}, summary.unaccounted))
     failing = filter(shows, traffic.call_health.failing)
     return [
         metric("waypost_traffic_calls_failing", [({"service": name}, 1) for name in failing]),
         metric("waypost_traffic_requests_total", samples["requests"]),
         metric("waypost_traffic_errors_total", samples["errors"]),
         metric("waypost_traffic_client_errors_total", samples["client_errors"]),
+        metric("waypost_traffic_statuses_total", samples["statuses"]),
+        metric("waypost_traffic_no_instance_total", samples["no_instance"]),
+        metric("waypost_traffic_unaccounted_ratio", samples["unaccounted"][:EXPORTED_MAX]),
         metric("waypost_traffic_overdue_total", samples["overdue"]),
         metric("waypost_traffic_latency_seconds", samples["latency"]),
         metric("waypost_traffic_disputed", samples["disputed"][:EXPORTED_MAX]),
@@ -147,10 +198,10 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     ]
 
 
-def _histogram(labels: dict[str, str], counts: Counts) -> list[tuple[dict[str, str], float]]:
-    below = list(accumulate(counts.latency.get(bucket, 0) for bucket in range(BUCKETS)))
+def _histogram(labels: dict[str, str], sums: Sums) -> list[tuple[dict[str, str], float]]:
+    below = list(accumulate(sums.latency))
     # Reports have no exact sum, so take each attempt to lie in the middle of its bucket.
-    sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in counts.latency.items())
+    sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in enumerate(sums.latency))
     return [
         *((labels | {"le": f"{upper_bound_s(n):g}"}, below[n]) for n in _EXPORTED_BUCKETS),
         (labels | {"le": "+Inf"}, below[-1]),

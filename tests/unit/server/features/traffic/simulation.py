@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import NormalDist
+from typing import cast
 
 from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.traffic import BUCKETS, REPORT_S, Counts, upper_bound_s
+from waypost._protocol.traffic import BUCKETS, REPORT_S, Counts, TrafficSource, upper_bound_s
 from waypost._server.features.traffic.rollouts.progress import Progress, at_step
 
 OLD, NEW = "2.14", "2.15"
@@ -77,6 +78,7 @@ class Run:
 
     rng: random.Random
     consumers: Sequence[tuple[str, Reporter]]
+    """The reporters by identity, which has a prefix such as "grpc:" unless the source is Python."""
     steps: tuple[float, ...] = (1, 10, 50, 100)
     hold_s: int = 120
     has_instance: bool = True
@@ -113,7 +115,9 @@ class Run:
             )
             if decided is not None:
                 self.write(decided)
-            for (identity, report), phase in zip(self.consumers, self._phases, strict=True):
+            for (name, report), phase in zip(self.consumers, self._phases, strict=True):
                 if self.second % REPORT_S == phase:
-                    self.progress.add(identity, report(self.rule, min(self.second, REPORT_S)))
+                    source, _, identity = name.rpartition(":")
+                    counts = report(self.rule, min(self.second, REPORT_S))
+                    self.progress.add(identity, counts, cast("TrafficSource", source or "python"))
         return self

@@ -180,7 +180,7 @@ def test_consumers_with_different_workloads_are_not_compared() -> None:
 @pytest.mark.parametrize(
     ("rates", "has_instance", "words"),
     [
-        ((), True, "No consumer reports traffic"),
+        ((), True, "No consumer or provider reports traffic"),
         ((2,), True, "Too little traffic"),
         ((200,), False, "no healthy instance"),
     ],

@@ -22,6 +22,7 @@ from waypost._protocol.traffic import (
     TrafficReport,
     bucket_of,
 )
+from waypost._server.catalog.rows import Row, pack
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.traffic import reports, store, views
 from waypost._server.features.traffic.reports import Traffic, validate_report
@@ -54,6 +55,12 @@ class TrafficHarness:
         instances = (Instance(name, f"i-{v}", "127.1.0.1", 1, version=v) for v in self.versions)
         records = {each.id: Record(each, "passing", 0, "", False, "", 1) for each in instances}
         return None if name == "unknown" else records
+
+    def service_revision(self, name: str) -> int | None:
+        return None if name == "unknown" else len(self.versions)
+
+    def rows(self, name: str) -> list[Row]:
+        return [pack(each) for each in (self.service(name) or {}).values()]
 
     def report(
         self,
@@ -155,7 +162,7 @@ async def test_report_of_a_long_stall_is_no_spike() -> None:
 async def test_unknown_names_are_ignored_but_removed_versions_count() -> None:
     harness, figures = TrafficHarness(), list[tuple[str, list[str]]]()
     harness.traffic.on_counts.append(
-        lambda _, name, by_version: figures.append((name, list(by_version)))
+        lambda _, name, by_version, _source: figures.append((name, list(by_version)))
     )
     await harness.wait(5)
     harness.report("shop", counts(5), "unknown")
@@ -258,7 +265,7 @@ async def test_gateway_with_most_calls_counts_in_full(
 async def test_outvoted_consumer_keeps_its_uncapped_counts() -> None:
     harness, uncapped = TrafficHarness(), dict[str, Counts]()
     harness.traffic.on_counts.append(
-        lambda identity, _, some: uncapped.update({identity: some["1"]})
+        lambda identity, _, some, _source: uncapped.update({identity: some["1"]})
     )
 
     figures = await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))

@@ -10,6 +10,8 @@ for Multinomial Count Data, NeurIPS 2022).
 Each identity has its own evidence. Consumers with different workloads are thus never compared with
 each other, and one consumer's reports can be checked against those of the others. The subjects of
 one trust rule do not confirm each other against another tenant, because one party controls them.
+
+A provider serves only one version, so ``ProviderComparison`` pools the reports of all providers.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -75,14 +77,15 @@ class Finding(msgspec.Struct, frozen=True):
 class _Evidence:
     """The logarithms of the likelihood ratios for one signal, one per alternative."""
 
-    __slots__ = ("_ceilings", "logs")
+    __slots__ = ("_ceilings", "_gain_max", "logs")
 
-    def __init__(self) -> None:
+    def __init__(self, gain_max: float) -> None:
+        self._gain_max = gain_max
         self.logs = [0.0] * len(_TIMES_WORSE)
         self.begin_interval()
 
     def begin_interval(self) -> None:
-        self._ceilings = [each + _GAIN_MAX for each in self.logs]
+        self._ceilings = [each + self._gain_max for each in self.logs]
 
     def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
         """Add one period's bad calls. ``allowed_odds`` is the tolerated ratio of the two counts."""
@@ -95,8 +98,8 @@ class _Evidence:
 class _Consumer:
     """The reports of one identity."""
 
-    def __init__(self) -> None:
-        self.evidence: dict[Signal, _Evidence] = {signal: _Evidence() for signal in _SIGNALS}
+    def __init__(self, gain_max: float = _GAIN_MAX) -> None:
+        self.evidence: dict[Signal, _Evidence] = {each: _Evidence(gain_max) for each in _SIGNALS}
         self.new, self.old = Counts(), Counts()
         """The calls that have not been compared yet."""
         self.usual = Counts()
@@ -218,6 +221,42 @@ class Comparison:
             for subjects in by_tenant.values()
         ]
         return _mixed([sum(some) for some in zip(*logs, strict=True)]) if logs else 0.0
+
+
+class ProviderComparison(Comparison):
+    """The evidence against a new version, from its providers and those of the old version.
+
+    The providers count as one party, because each of them could also harm the service directly.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        # The versions report at different times, so the start of an outage that hits both can make
+        # one of them look worse in two intervals. A proof therefore needs three.
+        self._pool = self._consumers[""] = _Consumer(_GAIN_MAX / 2)
+        self._old_before_step = 0
+
+    def add_served(self, new: Counts, old: Counts) -> None:
+        """Add one provider's requests."""
+        self.add("", new, old)
+
+    def update(self, elapsed_s: float) -> None:
+        """Compare the requests once per interval, in which each provider reports once."""
+        if int(elapsed_s / REPORT_S) != self._interval:
+            super().update(elapsed_s)
+
+    def begin_step(self) -> None:
+        """Count the compared requests from zero again. The evidence stays."""
+        super().begin_step()
+        self._old_before_step = self._pool.usual.requests
+
+    def routed(self, share: float) -> int:
+        """Return the number of compared requests that a share, in percent, can explain.
+
+        Probes and direct calls reach an instance whatever its share is, and must not pass a step.
+        """
+        old = self._pool.usual.requests - self._old_before_step
+        return min(self.compared(), round(old * share / (100 - share)))
 
 
 def parties_of(identity: str) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from typing import Final
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import Counts
+from waypost._protocol.traffic import Counts, TrafficSource
 from waypost._server.catalog.rows import by_version, unpack
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.progress import Progress, status_of
@@ -67,9 +67,15 @@ class RolloutController:
             progress.follow(rule)
         return progress
 
-    def _add(self, identity: str, service: ServiceName, counts: Mapping[str, Counts]) -> None:
+    def _add(
+        self,
+        identity: str,
+        service: ServiceName,
+        counts: Mapping[str, Counts],
+        source: TrafficSource,
+    ) -> None:
         if (progress := self._progress_of(service)) is not None:
-            progress.add(identity or ANYONE, counts)
+            progress.add(identity or ANYONE, counts, source)
 
     def _tick(self) -> None:
         node = self._node
