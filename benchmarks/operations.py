@@ -105,7 +105,7 @@ _READS = f"""
     /api/v1/services/ten /api/v1/services/ten?zone=a /api/v1/watch?service=ten&service=other
     /api/v1/status /healthz /readyz /openapi.json / /prometheus/sd?service=ten /console/main.js
     /api/v1/history?limit=2 /api/v1/past/ten /api/v1/consensus /api/v1/graph /api/v1/calls/ten
-    /api/v1/traffic /api/v1/traffic/ten /api/v1/releases/ten
+    /api/v1/traffic /api/v1/traffic/ten /api/v1/releases/ten /api/v1/traefik?service=ten
     /api/v1/cluster /api/v1/identities /api/v1/audit /api/v1/keys?prefix=none /api/v1/session
     /eureka/apps/TEN /eureka/vips/ten /eureka/svips/ten
     {AGENT}/self {AGENT}/members {AGENT}/version {AGENT}/services?node=small

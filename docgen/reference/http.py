@@ -20,6 +20,7 @@ _SECTIONS = {
     "Overrides": r"/(weight|maintenance|override)",
     "Split": r"/splits",
     "Rollout": r"/rollouts",
+    "Gateways": r"/(traefik|reports)",
     "Node": r"/(status|snapshot|healthz|readyz|metrics|openapi)",
     "History and the console": "",
 }

@@ -49,6 +49,7 @@ from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balancer import (
@@ -62,7 +63,6 @@ from waypost.integrations._outbound.call_request import HeaderItems
 from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:

@@ -23,6 +23,7 @@ from yarl import URL
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._protocol.addresses import Address
+from waypost._protocol.schemes import TLS_SCHEMES, declares_tls
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
@@ -38,7 +39,7 @@ from waypost.integrations._outbound.balancer import (
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.tls import TLS_SCHEMES, declares_tls, with_scheme
+from waypost.integrations._outbound.tls import with_scheme
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -17,11 +17,12 @@ from requests.adapters import HTTPAdapter
 from urllib3 import Retry, exceptions
 
 from waypost._balance import TrackedEndpoint
+from waypost._protocol.schemes import declares_tls
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
-from waypost.integrations._outbound.tls import declares_tls, with_scheme
+from waypost.integrations._outbound.tls import with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.integrations._outbound.urllib3_connections import use_instance_connections
 from waypost.integrations._outbound.urllib3_retry import run_with_retry

@@ -127,6 +127,7 @@ _REST = {
     "GET /api/v1/splits/{service}": _PLAIN,
     "DELETE /api/v1/splits/{service}": _PLAIN,
     "GET /api/v1/splits": _PLAIN,
+    "GET /api/v1/traefik": _queries("service=odd", "service=%22", "service=orders&" * 200),
     "POST /api/v1/batch": _bodies(
         {"items": [{"op": "register", "service": "odd", "id": ID, **_INSTANCE}] * 100},
         {"items": [{"op": "deregister", "service": "odd", "id": f"i{n}"} for n in range(100)]},

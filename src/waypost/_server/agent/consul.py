@@ -1,4 +1,4 @@
-"""Serve the Consul API by forwarding each request to a node.
+"""Serve the Consul API and the routes for gateways by forwarding each request to a node.
 
 While no node can serve a request in time, the agent does the following:
 
@@ -130,9 +130,11 @@ class ConsulProxy:
             return BufferedResponse.of(
                 f"{problem or 'ok'}\n".encode(), 503 if problem else 200, PLAIN
             )
-        if not path.startswith("/v1/"):
+        if not path.startswith("/v1/") and path not in forwarding.GATEWAY_PATHS:
             raise ConsulError(
-                404, "An agent serves only the Consul API, under /v1/. Send the request to a node."
+                404,
+                "An agent serves only the Consul API, under /v1/, and "
+                f"{' and '.join(forwarding.GATEWAY_PATHS)}. Send the request to a node.",
             )
         query = ConsulQuery(http.query_string, headers)
         method = "GET" if http.method == "HEAD" else http.method

@@ -45,7 +45,7 @@ POLL_S: Final = 1.0
 _MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
 """The parameters that choose when and where a read is served, but not its subject."""
 _SERVICE_LOOKUPS: Final = ("/v1/catalog/service/", "/v1/health/service/")
-_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/")
+_LOOKUPS: Final = ("/v1/catalog/", "/v1/health/", forwarding.TRAEFIK_PATH)
 _ALWAYS_CACHED: Final = (
     *_LOOKUPS,
     "/v1/agent/self",
@@ -53,6 +53,8 @@ _ALWAYS_CACHED: Final = (
     "/v1/agent/checks",
 )
 _CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
+_REFUSALS: Final = (401, 403)
+"""The statuses of a refused token. The REST API uses 401 for a token that it does not know."""
 
 
 class _Check(msgspec.Struct, rename="pascal"):
@@ -126,7 +128,7 @@ class ConsulReads:
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
         path = path_of(entry.subject)
         response, is_usable = await self._fetch(path, request, BACKGROUND, is_stale=True)
-        if response.status_code == 403:
+        if response.status_code in _REFUSALS:
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
             stored.drop(entry.key)  # The default token has been replaced.
@@ -151,7 +153,7 @@ class ConsulReads:
         is_current = session.has_current_node
         response = await self._forward(path, request, account)
         status = response.status_code
-        if status == 403:
+        if status in _REFUSALS:
             if has_expired_token(response):
                 lookups.cache.tokens.pop(key[0], None)
             elif is_current:  # A node that lags may lack a new token or grant.
@@ -161,11 +163,7 @@ class ConsulReads:
             return response, status < 500 and status != 429
         # Keys can hold secrets, so they reach the disk only if their reader can use the cache.
         is_saved = is_stale or path.startswith(_ALWAYS_CACHED)
-        counters = tuple(
-            counter_of(path.removeprefix(each))
-            for each in (*_SERVICE_LOOKUPS, "/v1/health/checks/")
-            if path.startswith(each)
-        )
+        counters = tuple(map(counter_of, _services_in(path, key[1])))
         entry = cache.Entry(
             owner=key[0],
             account=session.accounts.of(request),
@@ -192,7 +190,7 @@ class ConsulReads:
         """Drop the entries that a token may no longer read."""
         stored = self._lookups.cache
         entries = stored.owned_by(key[0])
-        if not response.body.startswith(UNKNOWN_ACL.encode()):
+        if response.status_code != 401 and not response.body.startswith(UNKNOWN_ACL.encode()):
             entries = [each for each in entries if each.key == key]
         if not any(each.cluster == cluster for each in entries):
             # A restored backup can predate the token or its grant, so keep the lookups.
@@ -239,8 +237,18 @@ def _allows_stale(query: ConsulQuery) -> bool:
     return "stale" in query or "max_stale" in query or query.is_cached
 
 
+def _services_in(path: str, target: bytes) -> list[str]:
+    """Return the services whose changes outdate the response to a read."""
+    if path == forwarding.TRAEFIK_PATH:
+        return ConsulQuery(target.partition(b"?")[2], {}).all("service")
+    prefixes = (*_SERVICE_LOOKUPS, "/v1/health/checks/")
+    return [path.removeprefix(each) for each in prefixes if path.startswith(each)]
+
+
 def _has_no_instance(entry: cache.Entry) -> bool:
     """Return True if an entry is the lookup of a service, and all its instances are critical."""
+    if path_of(entry.subject) == forwarding.TRAEFIK_PATH:
+        return b'"servers":[]' in entry.body
     if entry.status != 200 or not path_of(entry.subject).startswith(_SERVICE_LOOKUPS):
         return False
     instances = msgspec.json.decode(entry.body, type=list[_Instance])

@@ -13,6 +13,9 @@ HOLD_S: Final = 5.0
 """How long requests wait at the start of an outage. The value exceeds the time of an election."""
 RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
+TRAEFIK_PATH: Final = "/api/v1/traefik"
+GATEWAY_PATHS: Final = (TRAEFIK_PATH,)
+"""The routes of the REST API that an agent forwards, for clients that can have only one URL."""
 
 
 def is_ready_for(session: AgentSession, request: Request) -> bool:

@@ -10,13 +10,13 @@ from time import monotonic
 from typing import Any, Final
 
 from waypost._client.host_names import is_ip_address
+from waypost._protocol.schemes import declares_tls
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced
 from waypost.integrations._outbound.httpx_internals import wrap_network_backend
 from waypost.integrations._outbound.reuse import reuse_of
-from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)

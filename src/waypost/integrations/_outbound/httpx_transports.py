@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 import msgspec
 
 from waypost._balance import Outcome, TrackedEndpoint
+from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import BalancedCall, shorter
@@ -38,7 +39,7 @@ from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.tls import TLS_SCHEMES, with_scheme
+from waypost.integrations._outbound.tls import with_scheme
 
 READ_AHEAD_BYTES: Final = 1 << 20
 """The maximum size of a response body that is read eagerly.

@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.service import LiveService
-from waypost.integrations._outbound.tls import declares_tls
+from waypost._protocol.schemes import declares_tls
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0

@@ -5,29 +5,11 @@ verified for the host in the URL, with the caller's own settings.
 """
 
 from contextlib import suppress
-from typing import Final
 from urllib.parse import urlsplit
 
 from waypost._balance import TrackedEndpoint
 from waypost._balance.pool import ServicePool
-from waypost.model import Instance
-
-TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
-
-
-def declares_tls(instance: Instance) -> bool:
-    """Return True if the instance's registration says that its main port uses TLS.
-
-    The server hooks write ``scheme``, and Spring Cloud writes ``secure`` to Consul and Nacos. The
-    TLS port is named "secure" by Eureka and ZooKeeper, and "https" by convention in Kubernetes.
-    """
-    meta, ports = instance.meta, instance.ports
-    if "scheme" in meta:
-        return meta["scheme"].lower() in TLS_SCHEMES
-    return meta.get("secure") == "true" or instance.port in (
-        ports.get("secure"),
-        ports.get("https"),
-    )
+from waypost._protocol.schemes import declares_tls
 
 
 class TlsPicker:

@@ -16,6 +16,7 @@ from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.service import StartedCall
 from waypost._client.traffic import STREAM_S
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.schemes import declares_tls
 from waypost._protocol.statuses import CONNECT
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
@@ -24,7 +25,6 @@ from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import SUFFIX
-from waypost.integrations._outbound.tls import declares_tls
 from waypost.integrations.grpc._internals import is_disconnected, layers_of
 from waypost.model import Instance, validate_service
 

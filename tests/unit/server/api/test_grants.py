@@ -97,6 +97,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET {one}/override": [Attempt("see", f"{INSTANCE_PATH}/override")],
     "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override")],
+    "GET /api/v1/traefik": [Attempt("see", "/api/v1/traefik?service=orders")],
     "GET /api/v1/splits": [Attempt("list", "/api/v1/splits")],
     "GET /api/v1/splits/{service}": [Attempt("see", SPLIT)],
     "PUT /api/v1/splits/{service}": [Attempt("change", SPLIT, {"shares": {"6": 100}})],

@@ -13,7 +13,7 @@ from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers, login, rollouts, splits
+from waypost._server.api.rest import handlers, login, rollouts, splits, traefik
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     SERVICE_SCHEMA,
@@ -548,6 +548,17 @@ OPERATIONS: Final = (
         summary="Remove the traffic split of a service",
         access=Access.OPERATE,
         responses={200: Done},
+    ),
+    _read(
+        "/api/v1/traefik",
+        traefik.traefik_configuration,
+        "Get the configuration for Traefik's HTTP provider",
+        Access.RESOLVE,
+        "application/json",
+        Parameter(
+            "service", "A service to include. At least one is required.", SERVICE_SCHEMA, True
+        ),
+        description="The weights of the servers follow the split. An agent also serves this path.",
     ),
     Operation(
         method="POST",

@@ -1,0 +1,101 @@
+"""Serve the configuration that Traefik's HTTP provider polls.
+
+The configuration has only services. The operator writes the routers, so a tenant cannot expose an
+instance or take over a route by registering it. Each service is one weighted list of servers, whose
+name in Traefik's access log is therefore the name of the Waypost service.
+
+Traefik keeps its previous configuration unless the status is 200. A node that cannot resolve one of
+the services therefore responds with an error, and never with a part of the configuration.
+
+Source: https://doc.traefik.io/traefik/reference/install-configuration/providers/others/http/
+"""
+
+import re
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.preference import Preference
+from waypost._protocol.routing import RoutingRule
+from waypost._protocol.schemes import declares_tls
+from waypost._protocol.wire import Resolve
+from waypost._server.api.http_server.app import Response, compacted, response_of
+from waypost._server.api.rest.call import Call
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.reads.split_weights import fractions_of
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
+from waypost.errors import Invalid
+from waypost.model import Instance, Record, ServiceName, validate_service
+
+_TOTAL_WEIGHT: Final = 10**9
+"""The sum of a service's weights, which keeps a small share of many instances exact."""
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_./-]*")
+
+
+async def traefik_configuration(call: Call) -> Response:
+    names = sorted(set(map(validate_service, call.query.all("service"))))
+    if not names or not all(map(_NAME.fullmatch, names)):
+        raise Invalid(
+            "A service name is missing, or Traefik cannot use it. Add '?service=NAME' for each "
+            "service, with only letters, digits and the characters '_./-'.",
+            field="service",
+        )
+    reads = call.reads.across_sites()
+    await reads.make_fresh(Resolve(""))
+    parts = [b'{"http":{"services":{']
+    async for name in cooperatively(names):
+        parts.append(b'%b"%b":{"loadBalancer":{' % (b"," * (name != names[0]), name.encode()))
+        parts += [*await _cached_servers(call, reads, name), b"}}"]
+    return response_of(compacted([*parts, b"}}}"]), b"application/json", [])
+
+
+async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> list[bytes]:
+    rows, rule = reads.catalog.rows(name), reads.catalog.routing(name)
+    reads.require_sites(name)
+    reads.require_providers(name)
+
+    async def build() -> tuple[list[bytes], int]:
+        weights = await _weights_by_url(rows, rule)
+        servers = (msgspec.json.encode({"url": url, "weight": n}) for url, n in weights.items())
+        # Traefik rejects an empty object, so each service states one of the defaults.
+        parts = await json_array(servers, b'"passHostHeader":true,"servers":[')
+        return parts, sum(map(len, parts))
+
+    # The key is a hash of the inputs, so the value is valid for any site and principal.
+    key = "traefik", name, len(rows), hash((*rows, rule and tuple(rule.shares.items())))
+    return await call.state.responses.get(key, lambda: Version(0), build, name)
+
+
+async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str, int]:
+    """Return the weights of the instances that receive calls, in the same order on every node."""
+    preference, records = Preference(rule), list[Record]()
+    async for record in cooperatively(map(unpack, rows)):
+        preference.add(record)
+        records.append(record)
+    usable = [
+        (_url_of(record.instance), record.instance.version, record.instance.weight)
+        async for record in cooperatively(records)
+        if preference.is_resolvable(record)
+    ]
+    known = [weight for *_, weight in usable if weight]
+    mean = sum(known) / len(known) if known else 1.0
+    candidates = [(version, weight or mean) for _, version, weight in usable]
+    fractions = await in_slices(fractions_of(rule, candidates)) if rule else None
+    if fractions is None:
+        fractions = [weight / (mean * len(candidates)) for _, weight in candidates]
+    weights: dict[str, int] = {}
+    async for (url, *_), fraction in cooperatively(zip(usable, fractions, strict=True)):
+        if fraction:
+            weights[url] = weights.get(url, 0) + max(1, round(fraction * _TOTAL_WEIGHT))
+    return weights
+
+
+def _url_of(instance: Instance) -> str:
+    if declares_tls(instance):
+        scheme = "https"
+    else:
+        scheme = "h2c" if instance.meta.get("scheme", "").lower() in ("grpc", "h2c") else "http"
+    return f"{scheme}://{join_host_port(instance.host, instance.port).replace('%', '%25')}"

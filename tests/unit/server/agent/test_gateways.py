@@ -1,0 +1,30 @@
+"""The routes for gateways, through an agent."""
+
+import pytest
+
+from tests.support.agents import running
+from tests.support.nodes import LocalServer
+from tests.support.tcp import Relay
+from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
+from waypost._protocol.wire import AccessRequest
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_traefik_configuration_is_cached_until_its_token_is_revoked(
+    server: LocalServer, relay: Relay
+) -> None:
+    await server.register("orders", "a", host="127.1.0.1")
+    await enforce(server)
+    async with running(f"{ADMIN_TOKEN}@{relay.address}") as agent:
+        url = f"http://{agent.agent.addresses['http']}/api/v1/traefik?service=orders"
+        await agent.get(url, 401)
+        fresh = await agent.get(url, token=ADMIN_TOKEN)
+        assert "127.1.0.1" in fresh.text
+        await agent.get(url, token=ORDERS_TOKEN)
+        await server.features.identities.handle(AccessRequest("revoke", "orders"))
+        await agent.get(url, 401, ORDERS_TOKEN)
+
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        assert (await agent.get(url, token=ADMIN_TOKEN)).text == fresh.text
+        await agent.get(url, 500, ORDERS_TOKEN)
