@@ -15,15 +15,20 @@ from typing import Final, Protocol
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import json_option, server_option
 from waypost._cli.terminal import warn
+from waypost._client.live_views import LiveView
+from waypost._client.registry import core_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
-from waypost.model import Change, Record
+from waypost._protocol.preference import WHY_SPARE, Preference
+from waypost._protocol.routing import RoutingRule
+from waypost.model import Change, Record, validate_service
 
 DEBOUNCE_S: Final = 0.2
 """The delay between a change and running the ``--exec`` command.
@@ -46,7 +51,8 @@ State = Mapping[tuple[str, str], Record]
     "command",
     metavar="CMD",
     help="Run this shell command at startup and after each batch of changes. It receives the "
-    "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE.",
+    "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE. With NAME, an "
+    "instance that the split keeps from getting calls is critical.",
 )
 @server_option
 @json_option
@@ -93,6 +99,9 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
     async with registry.watch(service or None) as watch:
         await watch.ready()
         log_events()
+        if live_view := core_of(registry).views.find(validate_service(service) if service else ""):
+            for hook in (each for each in outputs if isinstance(each, Hook)):
+                hook.follow_split(live_view)
         taking = asyncio.ensure_future(watch.take())
         # Yield to the event loop once, so that take() can start. If the service has instances,
         # take() returns them immediately. Otherwise, it stays pending.
@@ -202,11 +211,24 @@ class Hook:
     def __init__(self, command: str, service: str) -> None:
         self._command = command
         self._service = service
-        self._state = b""
+        self._latest: tuple[waypost.Watch, State] | None = None
+        self._rule: RoutingRule | None = None
         self._has_news = asyncio.Event()
 
+    def follow_split(self, live_view: LiveView) -> None:
+        """Run the command also when the split changes, which a watch does not report."""
+        loop = asyncio.get_running_loop()
+
+        def update() -> None:
+            if live_view.rule != self._rule:
+                self._rule = live_view.rule
+                loop.call_soon_threadsafe(self._has_news.set)
+
+        live_view.refreshes.append(update)
+        self._rule = live_view.rule
+
     def begin(self, watch: "waypost.Watch", state: State) -> None:
-        self._state = msgspec.json.encode(_as_json(self._service, watch, state))
+        self._latest = watch, state
         self._has_news.set()
 
     def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
@@ -219,11 +241,14 @@ class Hook:
             await self._has_news.wait()
             await asyncio.sleep(DEBOUNCE_S)
             self._has_news.clear()
+            if self._latest is None:
+                continue
+            state = self._encode(*self._latest)
             process = await asyncio.create_subprocess_shell(
                 self._command, stdin=asyncio.subprocess.PIPE, env=env
             )
             try:
-                await process.communicate(self._state + b"\n")
+                await process.communicate(state + b"\n")
             finally:
                 if process.returncode is None:
                     with contextlib.suppress(ProcessLookupError):
@@ -233,6 +258,15 @@ class Hook:
                     f"{self._command!r} exited with code {process.returncode}. It will run "
                     "again on the next change."
                 )
+
+    def _encode(self, watch: "waypost.Watch", state: State) -> bytes:
+        """Encode the instances with the spares as critical, so that a proxy obeys a rollback."""
+        is_spare = Preference(self._rule, state.values()).is_spare
+        shown = {
+            key: replace(each, health="critical", why=WHY_SPARE) if is_spare(each) else each
+            for key, each in state.items()
+        }
+        return msgspec.json.encode(_as_json(self._service, watch, shown))
 
 
 def _as_json(service: str, watch: "waypost.Watch", state: State) -> dict[str, object]:

@@ -118,8 +118,8 @@ class BlockingService(_Living[LiveService]):
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The usable instances of all versions."""
-        return tuple(endpoint.instance for endpoint in self._ready().pool.endpoints)
+        """The usable instances of the versions that get calls."""
+        return self._ready().called_instances()
 
     def pick(self, *, key: AffinityKey | None = None) -> Instance:
         """Pick an instance according to the policy.

@@ -787,8 +787,9 @@ class Registry:
             return None
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
-        has_suspects = any(each.suspect for each in known.records)  # The rule may be on disk.
-        records = select(known.records, query, self._cache.rule_of(known) if has_suspects else None)
+        # The rule may be on disk, and only chooses among versions.
+        has_versions = len({each.instance.version for each in known.records}) > 1
+        records = select(known.records, query, self._cache.rule_of(known) if has_versions else None)
         return ResolveResult(tuple(records), 0, age, source)
 
 

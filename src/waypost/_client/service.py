@@ -32,6 +32,7 @@ from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FIRST_ATTEMPTS_MAX, PATIENCE_S, TrafficReporter
+from waypost._protocol.preference import called
 from waypost._protocol.queries import select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult
@@ -95,8 +96,8 @@ class Service:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The usable instances of all versions, including last-resort instances."""
-        return tuple(endpoint.instance for endpoint in self._live.current().pool.endpoints)
+        """The usable instances of the versions that get calls, including last-resort instances."""
+        return self._live.current().called_instances()
 
     def pick(self, *, key: AffinityKey | None = None) -> Instance:
         """Pick an instance according to the policy, without a request to the registry.
@@ -426,6 +427,11 @@ class LiveService:
             self.live_view.refreshes.remove(self.refresh)
             self.live_view.last_resort.forget(self)
         return self.is_released
+
+    def called_instances(self) -> tuple[Instance, ...]:
+        """Return the instances in the pool without the spares."""
+        records = [endpoint.record for endpoint in self.pool.endpoints]
+        return tuple(record.instance for record in called(records, self.live_view.rule))
 
     def _weigh(self, weights: dict[str, float]) -> None:
         with self._lock:

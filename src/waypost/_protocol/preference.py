@@ -10,6 +10,9 @@
 
 In steps 4 and 5, healthy instances precede suspect ones too. Without a split, all versions are
 unlisted, so suspect instances are used only if the whole service has no healthy instance.
+
+A usable instance is a *spare* while a version in a better tier is usable. Lookups show a spare as
+unusable, because many clients know neither splits nor weights.
 """
 
 from collections.abc import Iterable
@@ -22,6 +25,7 @@ from waypost.model import Record, is_resolvable
 SHARED: Final = 0
 UNLISTED: Final = 1
 ROLLED_BACK: Final = 2
+WHY_SPARE: Final = "its version has no share of the split"
 
 Claim = tuple[str, bool, bool]
 """An instance's version, whether the instance is suspect, and whether it is unconfirmed."""
@@ -47,7 +51,7 @@ def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str
 
 
 class Preference:
-    """Decides which suspect instances of one service are used, once all instances were added."""
+    """Decides which instances of one service are used, once all instances were added."""
 
     __slots__ = ("_best", "_healthy", "_rule")
 
@@ -87,10 +91,17 @@ class Preference:
         """Return True if an instance is healthy, or is a suspect instance that is used."""
         return is_resolvable(record) and (not record.suspect or self.uses(claim_of(record)))
 
+    def prefers(self, version: str) -> bool:
+        """Return True if a version is in the best tier that has a usable instance."""
+        return tier_of(self._rule, version) == self._best[1]
+
     def gets_calls(self, record: Record) -> bool:
-        """Return True if an instance is resolvable, and its version is in the best usable tier."""
-        is_best = tier_of(self._rule, record.instance.version) == self._best[1]
-        return is_best and self.is_resolvable(record)
+        """Return True if an instance is resolvable, and is not a spare."""
+        return self.prefers(record.instance.version) and self.is_resolvable(record)
+
+    def is_spare(self, record: Record) -> bool:
+        """Return True if only its version's tier keeps calls from an instance."""
+        return self.is_resolvable(record) and not self.prefers(record.instance.version)
 
 
 def without_unused_suspects(records: list[Record], rule: RoutingRule | None) -> list[Record]:
@@ -106,3 +117,9 @@ def without_unused_suspects(records: list[Record], rule: RoutingRule | None) -> 
 def resolvable(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:
     """Return the healthy instances of all versions, and the suspect instances that are used."""
     return without_unused_suspects(list(filter(is_resolvable, records)), rule)
+
+
+def called(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:
+    """Return the resolvable instances without the spares."""
+    records = resolvable(records, rule)
+    return records if rule is None else list(filter(Preference(rule, records).gets_calls, records))

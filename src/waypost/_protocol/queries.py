@@ -1,13 +1,13 @@
 """Filter the instances of a service by a query.
 
-An instance must match all conditions. The health filter runs last, so that the fallback to suspect
-instances considers only instances that match the other conditions.
+An instance must match all conditions. The health filter runs last, so that the order of preference
+considers only instances that match the other conditions.
 """
 
 from collections.abc import Iterable
 from typing import assert_never
 
-from waypost._protocol.preference import resolvable, without_unused_suspects
+from waypost._protocol.preference import called, without_unused_suspects
 from waypost._protocol.routing import RoutingRule
 from waypost.model import Query, Record
 
@@ -22,7 +22,7 @@ def select(
         case "any":
             pass
         case "resolvable":
-            chosen = resolvable(chosen, rule)
+            chosen = called(chosen, rule)
         case "starting" | "passing" | "warning" | "critical" | "draining":
             chosen = [record for record in chosen if record.health == query.health]
             chosen = without_unused_suspects(chosen, rule)

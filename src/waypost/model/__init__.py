@@ -268,7 +268,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         health: The health state to match. The default, "resolvable", matches the healthy instances,
             or the suspect ones if none is healthy. Under a split, this applies to each version
-            with a share. "any" matches all.
+            with a share, and the other versions match only if those do not. "any" matches all.
         tags: Tags that an instance must all have.
         zone: The required zone, or "" for any zone.
         version: The required version, or "" for any version.

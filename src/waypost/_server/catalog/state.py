@@ -208,6 +208,16 @@ class Catalog:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)
 
+    def routed_services(self) -> list[ServiceName]:
+        """Return the names of the services that have a routing rule."""
+        return list(self.routing_rules)
+
+    @property
+    def rules_revision(self) -> Revision:
+        """The revision of the last change to any routing rule."""
+        history = self.rule_history
+        return history.changes[-1].revision if history.changes else history.floor
+
     def service_names(self) -> list[ServiceName]:
         """Return the sorted names of all services that have instances."""
         return sorted(self.services.by_name)

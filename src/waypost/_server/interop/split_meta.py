@@ -1,10 +1,11 @@
-"""Read and write the metadata through which Consul and Nacos instances take part in a split.
+"""Read and write the metadata through which the instances of other APIs take part in a split.
 
 These APIs have no field for the version, so the metadata key ``version`` sets it.
 
-They have one weight per instance, so a split replaces that weight in their lists. Some tools read
-an instance, change one field and register the result. The listed instance therefore has a note in
-its metadata, from which such a registration gets its own weight back.
+Consul and Nacos have one weight per instance, so a split replaces that weight in their lists. Some
+tools read an instance, change one field and register the result. The listed instance therefore has
+a note in its metadata, from which such a registration gets its own weight back. For the same
+reason, a spare (see ``_protocol.preference``) has a mark that explains why it looks unhealthy.
 """
 
 from collections.abc import Mapping
@@ -14,6 +15,8 @@ from waypost.model._limits import TEXT_CHARS_MAX
 
 NOTE_KEY: Final = "waypost-split-weight"
 """The metadata key of the note. Its value is the listed weight, followed by the own weights."""
+SPARE_KEY: Final = "waypost-split-spare"
+"""The mark of a spare, which is a metadata key in Eureka and Nacos, and a check id in Consul."""
 
 
 def version_in(meta: Mapping[str, str]) -> str:

@@ -102,18 +102,19 @@ async def select_in_slices(
     rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
 ) -> list[Row]:
     """Return the rows that ``select`` would choose, working in time slices."""
-    chosen, suspects = list[tuple[str, Row]](), list[tuple[Claim, str, Row]]()
+    chosen, undecided = list[tuple[str, Row]](), list[tuple[Claim, str, Row]]()
+    omits_spares = rule is not None and query.health == "resolvable"
     preference = Preference(rule)
     async for batch in cooperatively(batches(rows)):
         for record in select(map(unpack, batch), query, rule):
             instance, claim = record.instance, claim_of(record)
             preference.add_claim(claim)
-            if record.suspect and query.health != "any":
-                suspects.append((claim, instance.id, pack(record)))
+            if omits_spares or (record.suspect and query.health != "any"):
+                undecided.append((claim, instance.id, pack(record)))
             else:
                 chosen.append((instance.id, pack(record)))
-    async for claim, instance_id, row in cooperatively(suspects):
-        if preference.uses(claim):
+    async for claim, instance_id, row in cooperatively(undecided):
+        if preference.uses(claim) and (not omits_spares or preference.prefers(claim[0])):
             chosen.append((instance_id, row))
     return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
 

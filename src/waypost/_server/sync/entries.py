@@ -54,6 +54,12 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     """The service name exactly as the registry stores it, if several spellings are possible."""
     problem: str = ""
     """The reason why the instance cannot be copied to any registry, or "" if it can be copied."""
+    is_spare: bool = False
+    """Whether other instances precede this healthy one in Waypost's order of preference.
+
+    Its copies are critical. ``health`` is unaffected, or the sync that wrote this entry would never
+    stop correcting it.
+    """
 
     @property
     def path(self) -> list[str]:
@@ -97,7 +103,8 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
     # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
     # would be wrong for the synced instance.
     meta.pop(NOTES_KEY, None)
-    return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
+    health = "critical" if entry.is_spare else entry.health
+    return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), health, spelling)
 
 
 def digest(text: str) -> str:

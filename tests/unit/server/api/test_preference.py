@@ -1,12 +1,15 @@
 """The APIs follow the same order of preference among the versions of a service."""
 
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
+import waypost
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.endpoints import (
     HEALTHY,
     endpoints_of,
@@ -83,6 +86,55 @@ async def test_weights_follow_the_order(
         total = sum(weights.values())
         shares = {IDS[port - 1]: weight / total for port, weight in weights.items() if weight}
         assert shares == pytest.approx(expected, abs=0.005), api.__name__
+
+
+@pytest.mark.parametrize(
+    ("ids", "expected"),
+    [
+        ("stable canary unlisted bad", "stable canary"),
+        ("stable? unlisted bad", "stable?"),
+        ("unlisted bad", "unlisted"),
+        ("unlisted? bad", "unlisted?"),
+        ("bad", "bad"),
+    ],
+)
+async def test_spares_look_unusable_to_clients_that_ignore_weights(
+    server: LocalServer, ids: str, expected: str
+) -> None:
+    await deploy(server, ids)
+    catalog = server.node.catalog
+
+    async def get(path: str) -> Any:
+        return (await server.request(path, headers={"accept": "application/json"})).json()
+
+    health = await get("/v1/health/service/web")
+    (app,) = (await get("/eureka/apps"))["applications"]["application"]
+    hosts = (await get("/nacos/v1/ns/instance/list?serviceName=web"))["hosts"]
+    sliced = await select_in_slices(catalog.rows("web"), PLAIN_QUERY, catalog.routing("web"))
+    async with waypost.connect(server.native_address, cache_dir=None) as registry:
+        resolved, service = await registry.resolve("web"), registry.service("web")
+        await service.ready()
+        in_service = service.instances
+    usable = {
+        "consul": [each["Service"]["Port"] for each in health if is_passing(each)],
+        "eureka": [each["port"]["$"] for each in app["instance"] if each["status"] == "UP"],
+        "nacos": [host["port"] for host in hosts if host["healthy"]],
+        "rest": [each["port"] for each in (await get("/api/v1/services/web"))["instances"]],
+        "large service": [unpack(row).instance.port for row in sliced],
+        "native": [each.port for each in resolved.instances],
+    }
+    if "?" not in ids:  # A pool drops a suspect instance that refuses connections.
+        usable["service"] = [each.port for each in in_service]
+
+    ports = [1 + IDS.index(each) for each in expected.split()]
+    assert usable == dict.fromkeys(usable, ports)
+
+
+async def test_spare_is_scraped_and_can_be_requested_by_version(server: LocalServer) -> None:
+    await deploy(server, "stable bad")
+
+    assert len((await server.request("/prometheus/sd")).json()) == 2
+    assert len((await server.request("/api/v1/services/web?version=bad")).json()["instances"]) == 1
 
 
 async def test_lists_without_weights_keep_only_the_suspects_in_use(server: LocalServer) -> None:

@@ -327,12 +327,10 @@ class Call:
             if len(sites) > 1:
                 location = self.reads.across_sites().locate(name)
                 rule = location.rule
-                chosen = (
-                    reweighted(e, location.weights, omits_unused=omits_unused) for e in chosen
-                )
+                chosen = (reweighted(each, location.weights, test) for each in chosen)
             if rule is None:
                 return await encode_array(chosen)
-            return await encode_split(rule, chosen, omits_unused=omits_unused)
+            return await encode_split(rule, chosen, test, omits_unused=omits_unused)
 
         def version() -> Version:
             if sites == [self.state]:

@@ -47,6 +47,7 @@ from waypost._server.api.consul.filters import (
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -222,7 +223,8 @@ async def register(call: Call) -> BufferedResponse:
     if form.service is not None:
         commands += _service_commands(call, form, form.service, placed)
     for each in (*([form.check] if form.check is not None else []), *form.checks):
-        if not each.is_empty:
+        # A tool that copies a listed instance must not store the check of a spare.
+        if not each.is_empty and not each.checkid.startswith(f"{SPARE_KEY}:"):
             commands += await _check_commands(call, form.node, each, placed)
     await call.write(commands, may_be_gone=True)
     return call.plain(True)

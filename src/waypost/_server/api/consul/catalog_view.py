@@ -11,7 +11,10 @@ rotation.
 An instance is shown with its node's checks and its own checks. If its provider reports it as
 unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
 Consul's maintenance mode. As a result, ``?passing`` returns the same instances as
-``preference.resolvable``, except for those in the warning state.
+``preference.called``, except for those in the warning state.
+
+A spare has one more critical check, but only under ``/v1/health``. Providers such as Nomad read
+their own checks under ``/v1/agent``, and would restart a task that fails there.
 """
 
 import ipaddress
@@ -25,7 +28,7 @@ from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeNa
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.overrides import WHY_OPERATOR
-from waypost._protocol.preference import Preference
+from waypost._protocol.preference import WHY_SPARE, Preference
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -38,6 +41,7 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
+from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -46,6 +50,7 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
+    is_resolvable,
 )
 
 _KNOWN_MAX: Final = 4_096
@@ -299,7 +304,7 @@ class CatalogView:
         An instance without checks produces an empty dict, so that the caller can pause.
         """
         records = await self.records(service)
-        return (each for record in records for each in self.own_checks(record) or [{}])
+        return (each for record in records for each in self._listed_checks(record) or [{}])
 
     def service(self, record: Record) -> dict[str, Any]:
         """Render an instance in the format of the catalog endpoints."""
@@ -405,6 +410,24 @@ class CatalogView:
             shown.append(doubt)
         return shown
 
+    async def listed_checks(self, record: Record) -> list[dict[str, Any]]:
+        """Render an instance's checks for consumers, to whom a spare must look unusable."""
+        service = record.instance.service
+        if service not in self._preferences and self._catalog.routing(service) is not None:
+            await self.records(service)
+        return self._listed_checks(record)
+
+    def _listed_checks(self, record: Record) -> list[dict[str, Any]]:
+        shown = self.own_checks(record)
+        return [*shown, spare_check(record)] if self.is_spare(record) else shown
+
+    def is_spare(self, record: Record) -> bool:
+        """Return True if an instance is a spare. ``records`` must have read its service."""
+        if not self.falls_back_to_suspects:  # Other sites have better instances.
+            return is_resolvable(record) and not record.suspect
+        preference = self._preferences.get(record.instance.service)
+        return preference is not None and preference.is_spare(record)
+
     def stored(self, record: Record) -> tuple[CheckState, ...]:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
@@ -455,6 +478,15 @@ def check(state: CheckState, node: str, record: Record | None = None) -> dict[st
         "ModifyIndex": state.revision,
         **external_of(stored),
     }
+
+
+def spare_check(record: Record) -> dict[str, Any]:
+    """Render the check that keeps consumers from calling a spare."""
+    instance = record.instance
+    check_id = f"{SPARE_KEY}:{service_id_of(instance)}"
+    return _synthetic_check(
+        node_of(instance), check_id, "Waypost split", "critical", "", WHY_SPARE, record
+    )
 
 
 def _synthetic_check(

@@ -5,7 +5,13 @@ from itertools import chain
 from typing import Final
 
 from waypost._server.api.consul.call import Call, encode_json
-from waypost._server.api.consul.catalog_view import CatalogView, check, has_meta, is_passing
+from waypost._server.api.consul.catalog_view import (
+    CatalogView,
+    check,
+    has_meta,
+    is_passing,
+    spare_check,
+)
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
     CHECK_FIELDS,
@@ -58,7 +64,7 @@ async def node(call: Call) -> Response:
             return [b"[]"]
         own: list[_Encoded] = []
         async for record in cooperatively(records):
-            own += _encoded(view.own_checks(record), test)
+            own += _encoded(await view.listed_checks(record), test)
         return await _array(_encoded(view.node_checks(name), test), own)
 
     return await call.reply_shared(index, build, call.state.checks)
@@ -97,6 +103,9 @@ async def state(call: Call) -> Response:
             async for record in cooperatively(await call.state.by_failing.find(True)):
                 if catalog.shows(record.instance.service):
                     others += encoded(view.own_checks(record))
+            async for name in cooperatively(catalog.routed_services()):
+                async for record in cooperatively(await view.records(name)):
+                    others += encoded([spare_check(record)] if view.is_spare(record) else [])
         else:
             async for name, _ in cooperatively(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))

@@ -45,9 +45,13 @@ class ConsulState:
         """The topic for the list of nodes."""
         self.checks = Table(
             reads,
-            lambda: max(reads.catalog.nodes.revision, reads.catalog.checks.revision),
+            lambda: max(
+                reads.catalog.nodes.revision,
+                reads.catalog.checks.revision,
+                reads.catalog.rules_revision,
+            ),
         )
-        """The topic for any change to services, nodes or checks."""
+        """The topic for any change to services, nodes, checks or splits."""
         self._hosts = InstanceIndex(reads, _host_without_node)
         self.by_failing = InstanceIndex(reads, _failing_of)
         """An index of the instances that may have a failing check.

@@ -13,16 +13,22 @@ code makes the client detect any deletions.
 
 A suspect instance is shown as ``DOWN`` if its service has healthy instances, and otherwise as
 ``UP``.
+
+The lists show a spare as ``UNKNOWN``. Consumers call only instances that are ``UP``. A Spring
+provider reports its listed status as its own health, so ``DOWN`` or ``OUT_OF_SERVICE`` would fail
+its liveness probe. A response about one instance has the instance's own status.
 """
 
 import asyncio
+import math
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.commands import Deregister
 from waypost._protocol.preference import Preference
@@ -41,6 +47,7 @@ from waypost._server.interop.eureka.bodies import (
     status_of,
 )
 from waypost._server.interop.eureka.names import app_of
+from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -89,13 +96,27 @@ class ApplicationView:
     ``infos`` and ``records`` always have the same keys, sorted by instance id.
     """
 
-    __slots__ = ("_applications", "_encoded", "counts", "infos", "records", "revision")
+    __slots__ = (
+        "_applications",
+        "_encoded",
+        "counts",
+        "infos",
+        "records",
+        "revision",
+        "whole_until_ms",
+    )
 
     def __init__(self, revision: Revision) -> None:
         self.revision = revision
         self.records: dict[InstanceId, Record] = {}
         self.infos: dict[InstanceId, InstanceInfo] = {}
         self.counts = Counter[Status]()
+        self.whole_until_ms = 0.0
+        """The cluster time until which a delta lists all instances, because of spares.
+
+        A split changes statuses without a change to an instance. A client that misses the end of
+        the last spare finds a different hash code, and fetches the full registry.
+        """
         self._applications: dict[Form, list[bytes]] = {}
         self._encoded: dict[Form, dict[InstanceId, bytes]] = {}
 
@@ -259,7 +280,10 @@ class CatalogView:
         catalog = self._reads.catalog
         changes = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         by_app: dict[str, list[bytes]] = {}
-        changed = _as_added(everything) if changes is None else await _latest(changes, everything)
+        if changes is None:
+            changed: Iterable[_Change] = _as_added(everything)
+        else:
+            changed = await _latest(changes, everything, catalog.now_ms)
         async for service, instance_id, action, last in cooperatively(changed):
             # The history may be newer than the views. The views decide whether an instance exists,
             # so that the delta agrees with the hash code.
@@ -362,18 +386,29 @@ class CatalogView:
         if before is not None and before.revision >= revision:
             return before
         records, preference = dict[InstanceId, Record](), Preference(catalog.routing(service))
+        weights = self._reads.locate(service).weights if catalog.spans_sites else {}
         async for record in cooperatively(catalog.records(service)):
             records[record.instance.id] = record
             preference.add(record)
         view = ApplicationView(revision)
+        if before is not None:
+            view.whole_until_ms = min(before.whole_until_ms, catalog.now_ms + WINDOW_MS)
         async for key in cooperatively(await sorted_cooperatively(records)):
             record = records.pop(key)
             is_used = preference.is_resolvable(record)
             status = status_of(record, is_resolvable=is_used)
+            # Among sites with different splits, a spare has a weight of 0.
+            is_weightless = record.instance.weight == 0 == weights.get((record.site, key))
+            if is_spare := is_weightless or preference.is_spare(record):
+                status, view.whole_until_ms = "UNKNOWN", math.inf
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)
             else:
-                view.add(record, self._info(record, is_resolvable=is_used), None)
+                info = self._info(record, is_resolvable=is_used)
+                if is_spare:
+                    meta = info.metadata | {SPARE_KEY: "true"}
+                    info = replace(info, status=status, metadata=meta)
+                view.add(record, info, None)
         latest = self._shown.get(service)
         is_gone = self._reads.catalog.service(service) is None
         if not is_gone and (latest is None or latest.revision < revision):
@@ -405,12 +440,13 @@ def _addresses_of(record: Record) -> list[str]:
 
 
 async def _latest(
-    changes: Iterator[Change], everything: dict[ServiceName, ApplicationView]
+    changes: Iterator[Change], everything: dict[ServiceName, ApplicationView], now_ms: int
 ) -> list[_Change]:
     """Return the most recent change to each instance.
 
     The status of a suspect instance depends on the other instances of its service. A suspect
-    instance is therefore reported as modified whenever any instance of that service changes.
+    instance is therefore reported as modified whenever any instance of that service changes. All
+    instances of a service are reported while it has spares.
     """
     # Records are stored encoded, because freeing many decoded records at once blocks the loop.
     last: dict[tuple[ServiceName, InstanceId], tuple[ChangeKind, Row]] = {
@@ -420,11 +456,11 @@ async def _latest(
     encoded: list[_Change] = [
         (*key, _ACTIONS[kind], row) async for key, (kind, row) in cooperatively(last.items())
     ]
-    async for service in cooperatively(dict.fromkeys(service for service, _ in last)):
-        shown = everything.get(service)
-        if shown is not None:
+    changed = {service for service, _ in last}
+    async for service, shown in cooperatively(everything.items()):
+        if (is_whole := now_ms < shown.whole_until_ms) or service in changed:
             async for instance_id, record in cooperatively(shown.records.items()):
-                if record.suspect and (service, instance_id) not in last:
+                if (is_whole or record.suspect) and (service, instance_id) not in last:
                     encoded.append((service, instance_id, "MODIFIED", None))
     return encoded
 

@@ -3,7 +3,7 @@
 Nacos calls an instance a *host*. Clients always receive the complete host list of a service. The
 list is encoded once for all clients, and after a change only the affected hosts are encoded again.
 Draining instances are omitted, just as Nacos omits disabled instances. If the service has a
-split, the hosts have the weights of the split.
+split, the hosts have the weights of the split, and the spares are unhealthy.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol import wire
 from waypost._protocol.preference import Claim, Preference, claim_of, tiers_of
@@ -25,7 +26,7 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
-from waypost._server.interop.split_meta import NOTE_KEY, note_of
+from waypost._server.interop.split_meta import NOTE_KEY, SPARE_KEY, note_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.split_weights import weights_of
 from waypost._server.registry.views.interface import ReadView
@@ -96,15 +97,20 @@ def _split_hosts(rule: RoutingRule, hosts: list[_EncodedHost]) -> Steps[list[_En
     weights = yield from weights_of(rule, candidates)
     if weights is None:
         return hosts
-    split: list[_EncodedHost] = []
+    split, preference = list[_EncodedHost](), Preference(rule)
+    for version in {version for version, weight in candidates if weight}:
+        preference.add_claim((version, False, False))
     for host, weight in zip(hosts, weights, strict=True):
         yield
         listed = msgspec.json.decode(host.json, type=ListedHost)
         meta = (listed.metadata or {}) | {NOTE_KEY: note_of(weight, host.weight)}
-        if weight or _DUBBO_KEYS.isdisjoint(meta):  # Dubbo ignores the weight.
-            listed = msgspec.structs.replace(listed, weight=float(weight), metadata=meta)
+        healthy = host.healthy and preference.prefers(host.version)
+        if healthy != host.healthy:
+            meta[SPARE_KEY] = "true"
+        if weight or _DUBBO_KEYS.isdisjoint(meta):  # Dubbo ignores the weight and the health.
+            listed = replace(listed, weight=float(weight), healthy=healthy, metadata=meta)
             json = msgspec.json.encode(listed)
-            split.append(msgspec.structs.replace(host, json=json, weight=weight))
+            split.append(replace(host, json=json, weight=weight, healthy=healthy))
     return split
 
 
@@ -353,7 +359,7 @@ class HostList:
         hosts = by_row.copy() if suspects else by_row
         for claim, row in suspects:
             if preference.uses(claim):
-                hosts[row] = self._encode(msgspec.structs.replace(unpack(row), suspect=False))
+                hosts[row] = self._encode(replace(unpack(row), suspect=False))
             yield
         return list(filter(None, hosts.values()))
 

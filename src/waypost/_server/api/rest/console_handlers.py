@@ -211,7 +211,7 @@ async def history(call: Call) -> Response:
 async def service_at(call: Call) -> Response:
     at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.features.diagnostics.service_at(call.service, at_ms)
-    rows = await select_in_slices(map(pack, past.records), query)
+    rows = await select_in_slices(map(pack, past.records), query, past.rule)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
     failures: list[Failure] = []
     if at_ms == NOW_MS:

@@ -35,6 +35,7 @@ import msgspec
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.overrides import maintenance_why
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
+from waypost._server.interop.split_meta import SPARE_KEY
 from waypost.errors import Invalid, none_of
 from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
 
@@ -242,12 +243,18 @@ def read_info(fields: Fields) -> InstanceInfo:
     renewal_s = _number(lease, "renewalIntervalInSecs", RENEWAL_S)
     overridden = _text(fields, "overriddenstatus") or _text(fields, "overriddenStatus")
     texts = {name: _text(fields, name) for name in TEXTS}
+    status, metadata = (
+        read_status(_text(fields, "status") or "UP", "status"),
+        _pairs(fields, "metadata"),
+    )
+    if metadata.pop(SPARE_KEY, "") and status == "UNKNOWN":  # The instance was copied from a list.
+        status = "UP"
     return InstanceInfo(
         app=_required(_text(fields, "app"), "app", "appName").upper(),
         instance_id=_required(instance_id, "instanceId", "instanceId"),
         host_name=_required(host_name, "hostName", "hostname"),
         ip_addr=_required(_text(fields, "ipAddr"), "ipAddr", "ip address"),
-        status=read_status(_text(fields, "status") or "UP", "status"),
+        status=status,
         overridden=read_status(overridden or "UNKNOWN", "overriddenstatus"),
         port=_port(fields, "port", PORT),
         secure_port=_port(fields, "securePort", SECURE_PORT),
@@ -255,11 +262,16 @@ def read_info(fields: Fields) -> InstanceInfo:
         data_center=data_center,
         renewal_s=renewal_s if renewal_s > 0 else RENEWAL_S,
         duration_s=duration_s if duration_s > 0 else DURATION_S,
-        metadata=_pairs(fields, "metadata"),
+        metadata=metadata,
         texts={name: text for name, text in texts.items() if text},
         is_coordinating=_flag(fields, "isCoordinatingDiscoveryServer", False),
         dirty_ms=max(0, _number(fields, "lastDirtyTimestamp", 0)),
     )
+
+
+def is_spare(fields: Fields) -> bool:
+    """Return True if a listed instance is not ``UP`` only because of a split."""
+    return SPARE_KEY in _pairs(fields, "metadata")
 
 
 def read_status(text: str, field: str) -> Status:

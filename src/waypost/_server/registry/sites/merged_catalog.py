@@ -73,6 +73,13 @@ class MergedCatalog:
 
     # Delegated to the local catalog
 
+    def routed_services(self) -> list[ServiceName]:
+        return self._here().routed_services()
+
+    @property
+    def rules_revision(self) -> Revision:
+        return self._here().rules_revision
+
     @property
     def now_ms(self) -> int:
         return self._here().now_ms

@@ -136,6 +136,13 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.routing(name)
 
+    def routed_services(self) -> list[ServiceName]:
+        return list(filter(self.shows, self._whole.routed_services()))
+
+    @property
+    def rules_revision(self) -> Revision:
+        return self._whole.rules_revision
+
     def service_names(self) -> list[ServiceName]:
         names = self._whole.service_names()
         return names if self._shows_all else [name for name in names if self.shows(name)]

@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from waypost._server.interop.split_meta import NOTE_KEY, own_weights
+from waypost._server.interop.split_meta import NOTE_KEY, SPARE_KEY, own_weights
 from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpBackend, paced, refusal
 from waypost._server.sync.location import Location
@@ -307,7 +307,9 @@ def _entry_of(row: _Row) -> BackendEntry:
     zone = (locality.zone if locality else "") or instance.zone
     instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
     key = f"{node.node}\n{service.id}"
-    return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
+    checks = tuple(each for each in row.checks or () if not each.id.startswith(f"{SPARE_KEY}:"))
+    is_spare = len(checks) < len(row.checks or ())
+    return BackendEntry(key, instance, _health_of(checks), service.service, is_spare=is_spare)
 
 
 def _health_of(checks: tuple[_Check, ...]) -> Health:

@@ -105,7 +105,8 @@ def _entry_of(fields: bodies.Fields) -> BackendEntry:
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
     instance = bodies.instance_of(info)
     instance = replace(instance, weight=read_weight(instance.meta), tags=read_tags(instance.meta))
-    return BackendEntry(info.instance_id, instance, bodies.health_of(info.status)[0])
+    health = bodies.health_of(info.status)[0]
+    return BackendEntry(info.instance_id, instance, health, is_spare=bodies.is_spare(fields))
 
 
 def _fields_of(copy: BackendEntry) -> bodies.Fields:

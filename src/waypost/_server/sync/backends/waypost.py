@@ -38,7 +38,6 @@ from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstance, UnknownService
 from waypost.model import (
     Change,
-    Health,
     InstanceId,
     Query,
     Record,
@@ -184,9 +183,8 @@ class WaypostBackend(Backend):
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
         """Return the entries for the given ids, and for all others whose health may have changed.
 
-        Other registries have no suspect state and no splits. An instance is therefore reported as
-        critical if others precede it in the order of preference. A copy keeps its health, or the
-        sync that wrote it would never stop correcting it.
+        Other registries have no suspect state and no splits. An instance is therefore copied as
+        critical if others precede it in the order of preference.
         """
         everyone, rule = self._records[name], self._rules.get(name)
         records = [everyone[each] for each in ids if each in everyone]
@@ -195,16 +193,12 @@ class WaypostBackend(Backend):
             is_ranked = rule or any(record.suspect for record in records)
             (self._ranked.add if is_ranked else self._ranked.discard)(name)
         preference = Preference(rule, records)
-
-        def health_of(record: Record) -> Health:
-            is_spare = is_resolvable(record) and not preference.gets_calls(record)
-            return "critical" if is_spare and MARK not in record.instance.meta else record.health
-
         return [
             BackendEntry(
                 record.instance.id,
                 replace(record.instance, incarnation=0, node=""),
-                health_of(record),
+                record.health,
+                is_spare=is_resolvable(record) and not preference.gets_calls(record),
             )
             for record in records
         ]

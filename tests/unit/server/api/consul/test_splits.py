@@ -1,5 +1,7 @@
 """Tests for the weights that Consul clients see for a service with a split."""
 
+import pytest
+
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.consul.blocking import WEB, begin
 
@@ -31,7 +33,77 @@ async def test_only_passing_omits_a_version_without_a_share(server: LocalServer)
     assert await weights(server) == {"a": 255, "b": 16, "c": 48, "d": 0}
     assert await weights(server, kind="Warning") == await weights(server)
     assert [each["ServiceWeights"]["Passing"] for each in catalog] == [255, 16, 48, 0]
-    assert (await server.request("/v1/health/state/critical")).json() == []
+
+
+async def failing(server: LocalServer, path: str) -> list[str]:
+    """Return the service ids of the critical checks in a list of checks or of health entries."""
+    listed = (await server.request(path)).json()
+    checks = [check for each in listed for check in each.get("Checks", [each])]
+    return [each["ServiceID"] for each in checks if each["Status"] == "critical"]
+
+
+@pytest.mark.parametrize(
+    "path", ["service/web", "checks/web", "node/n", "state/any", "state/critical"]
+)
+async def test_health_endpoints_wake_and_show_a_spare_as_critical(
+    server: LocalServer, path: str
+) -> None:
+    await split(server)
+    path = f"/v1/health/{path}"
+    assert await failing(server, path) == ["d"]
+
+    task = await begin(server, path)
+    await server.features.routing.set_split("web", {"1": 50, "3": 50})
+    await task
+    assert await failing(server, path) == ["b", "c"]
+
+    task = await begin(server, path)
+    await server.features.routing.clear("web")
+    await task
+    assert await failing(server, path) == []
+
+
+async def test_filter_sees_the_check_of_a_spare(server: LocalServer) -> None:
+    await split(server)
+    assert list(await weights(server, '?filter=not Checks.Status=="critical"')) == ["a", "b", "c"]
+
+
+async def test_agent_endpoints_show_a_spare_as_passing(server: LocalServer) -> None:
+    for version in "12":
+        body = {"ID": version, "Name": "web", "Meta": {"version": version}}
+        check = {"Check": {"TTL": "1h", "Status": "passing"}}
+        await server.request("/v1/agent/service/register", method="PUT", json=body | check)
+    paths = [
+        f"/v1/agent/{each}"
+        for each in (
+            "checks",
+            "services",
+            "service/2",
+            "health/service/id/2",
+            "health/service/name/web",
+        )
+    ]
+    before = [(await server.request(path)).json() for path in paths]
+
+    await server.features.routing.set_split("web", {"1": 100})
+
+    assert await failing(server, WEB) == ["2"]
+    assert [(await server.request(path)).json() for path in paths] == before
+
+
+async def test_copying_a_spare_does_not_store_its_check(server: LocalServer) -> None:
+    await split(server)
+    entry = (await server.request(WEB)).json()[3]
+    body = {
+        "Node": "n",
+        "Address": "127.0.0.1",
+        "Service": entry["Service"],
+        "Checks": entry["Checks"][1:],
+    }
+    await server.request("/v1/catalog/register", method="PUT", json=body)
+
+    await server.features.routing.clear("web")
+    assert await failing(server, WEB) == []
 
 
 async def test_split_applies_to_the_entries_that_a_query_selects(server: LocalServer) -> None:

@@ -45,6 +45,23 @@ async def test_lists_and_pushes_follow_the_split(nacos: NacosHarness) -> None:
     assert weights(response["serviceInfo"]) == OWN
 
 
+async def test_spare_is_unhealthy_until_it_is_needed(nacos: NacosHarness) -> None:
+    await split(nacos)
+    peer = await nacos.connect()
+    hosts = (await peer.subscribe("web"))["serviceInfo"]["hosts"]
+    assert [host["healthy"] for host in hosts] == [True, True, True, False]
+    assert list(weights(await nacos.http(LIST, serviceName="web", healthyOnly="true"))) == [1, 2, 3]
+
+    await peer.request(
+        "InstanceRequest", serviceName="copy", type="registerInstance", instance=hosts[3]
+    )
+    assert (await nacos.http(LIST, serviceName="copy"))["hosts"][0]["healthy"]
+
+    await nacos.server.features.routing.set_split("web", {"3": 100})
+    hosts = (await peer.pushed())["serviceInfo"]["hosts"]
+    assert [host["healthy"] for host in hosts] == [False, False, False, True]
+
+
 async def test_cluster_without_a_share_ignores_the_split(nacos: NacosHarness) -> None:
     await split(nacos)
     assert weights(await nacos.http(LIST, serviceName="web", clusters="v3")) == {4: 5}
