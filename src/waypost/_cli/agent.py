@@ -1,4 +1,4 @@
-"""The ``waypost agent`` command, which serves the Consul API and DNS on one machine."""
+"""The ``waypost agent`` command, which serves Consul, DNS and xDS on one machine."""
 
 import asyncio
 import contextlib
@@ -35,7 +35,7 @@ def _networks(text: str) -> tuple[Network, ...]:
     return tuple(ip_network(each.strip(), strict=False) for each in text.split(",") if each)
 
 
-@click.command(short_help="Serve the Consul API and DNS on this machine.")
+@click.command(short_help="Serve the Consul API, DNS and xDS on this machine.")
 @address_option
 @click.option(
     "--name",
@@ -58,6 +58,13 @@ def _networks(text: str) -> tuple[Network, ...]:
 )
 @click.option("--http-port", type=_PORT, default=8500, show_default=True, help="The port for HTTP.")
 @click.option("--dns-port", type=_PORT, default=8600, show_default=True, help="The port for DNS.")
+@click.option(
+    "--xds-port",
+    type=_PORT,
+    metavar="PORT",
+    help="The port for gRPC clients and Envoy, usually 8502. Disabled by default. Requires the xds "
+    "extra, and nodes that serve xDS.",
+)
 @click.option(
     "--default-token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -130,7 +137,7 @@ def agent(server: str, verbose: int, **options: Any) -> int:
             if error.filename is not None:
                 raise
             ports = {"--http-port": config.http_port, "--dns-port": config.dns_port}
-            warn(listen_problem(error, config.host, ports))
+            warn(listen_problem(error, config.host, {**ports, "--xds-port": config.xds_port}))
             if error.errno == errno.EADDRINUSE:
                 warn(
                     "A node on this machine needs other ports than the agent. "
@@ -160,9 +167,10 @@ def _ready_line(running: Agent) -> str:
     if not sys.stdout.isatty():
         state = {"name": session.name, "address": session.address, "problem": session.problem}
         return json.dumps({"event": "ready"} | addresses | state)
+    xds = f", {addresses['xds']} (xDS)" if "xds" in addresses else ""
     return (
         f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "
-        f"{addresses['dns']} (DNS)\n"
+        f"{addresses['dns']} (DNS){xds}\n"
         f"{session.problem or f'Services without an address get {session.address}.'}\n"
         "Press Ctrl-C to stop."
     )

@@ -66,6 +66,15 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def is_closing(self) -> bool:
         return self._tcp.is_closing()
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast("asyncio.Protocol", protocol)
+
+    def pause_reading(self) -> None:
+        self._tcp.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._tcp.resume_reading()
+
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._tcp.get_extra_info(name, default)
 

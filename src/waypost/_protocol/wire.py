@@ -378,11 +378,12 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The name, address and token of an agent that opens a connection for HTTP requests."""
+    """The name, address and token of an agent that opens a connection for another API."""
 
     name: NodeName
     address: str
     token: str
+    api: Literal["http", "xds"] = "http"
 
     __repr__ = repr_without("token")
 

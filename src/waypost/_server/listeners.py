@@ -19,6 +19,7 @@ from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.api.native.server import NativeServer
+from waypost._server.api.xds.packages import require_xds
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
@@ -27,7 +28,7 @@ from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
-from waypost.errors import Rejected, Unavailable
+from waypost.errors import Unavailable
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.dispatcher import AnyApi
@@ -278,7 +279,7 @@ class OperatorListener(Listener):
 
 
 class AgentListeners:
-    """Passes the requests of agents to the HTTP and DNS listeners. Implements ``AgentApis``."""
+    """Passes the requests of agents to the other listeners. Implements ``AgentApis``."""
 
     def __init__(self, listeners: Sequence[Listener], open_ports: Container[str]) -> None:
         """Create the object. Both collections are the server's own, and change as it starts."""
@@ -286,6 +287,12 @@ class AgentListeners:
 
     def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
         return self._running(HttpListener, "http").server.accept_tunnel(agent, is_tls)
+
+    def accept_xds_tunnel(self, agent: ForwardingAgent) -> asyncio.Protocol:
+        for listener in self._listeners:
+            if isinstance(listener, XdsListener):
+                return listener.server.accept_tunnel(agent.principal)
+        raise Unavailable("This node does not serve xDS. Start the nodes with --xds-port.")
 
     async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:
         return await self._running(DnsListener, "dns").server.answer_agent(request, sender)
@@ -381,11 +388,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
 
 
 def _import_xds() -> "type[XdsServer]":
-    try:
-        from waypost._server.api.xds.server import XdsServer
-    except ModuleNotFoundError as error:
-        raise Rejected(
-            f"The xDS API requires {error.name}, which is not installed. Run 'pip install grpcio "
-            "protobuf'."
-        ) from None
+    require_xds()
+    from waypost._server.api.xds.server import XdsServer
+
     return XdsServer

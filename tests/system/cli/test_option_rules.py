@@ -22,7 +22,7 @@ serve: --config --name --memory --host --native-port --http-port --insecure --cl
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
-    --tokens-from --check-allow --public-name --verbose
+    --tokens-from --xds-port --check-allow --public-name --verbose
 leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from

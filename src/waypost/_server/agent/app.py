@@ -7,7 +7,7 @@ import secrets
 import time
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -27,6 +27,7 @@ from waypost._server.agent.session import REPORT_S, AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
+from waypost._server.api.xds.packages import require_xds
 from waypost._server.pki.private_files import create_private
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
@@ -35,6 +36,9 @@ from waypost._server.transport.allowed_addresses import AllowedAddresses, Networ
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Invalid, Unauthenticated
+
+if TYPE_CHECKING:
+    from waypost._server.agent.xds import XdsProxy
 
 log = logging.getLogger("waypost.agent")
 
@@ -57,6 +61,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     http_port: int = 8500
     dns_port: int = 8600
+    xds_port: int | None = None
     data_dir: Path | None = None
     default_token_file: Path | None = None
     default_token_from: tuple[Network, ...] = ()
@@ -72,7 +77,7 @@ class Agent:
         """Load the agent's files. Raise ``Invalid`` or ``OSError`` if they are unusable."""
         validate_node(NodeEntry(config.name, config.advertise))
         self.addresses: dict[str, str] = {}
-        """The ``host:port`` of the "http" and "dns" listeners."""
+        """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
         self._default_token = _read_token(config.default_token_file)
         self._journal = Journal(config.name, config.data_dir)
@@ -107,6 +112,12 @@ class Agent:
         self._consul = ConsulProxy(self.session, self._journal, self._reads, self._tracker, clients)
         self._http = HttpServer(self._consul, files, config.host, config.http_port)
         self._dns = DnsProxy(self.session, lookups, self._tracker)
+        self._xds: XdsProxy | None = None
+        if config.xds_port is not None:
+            require_xds()
+            from waypost._server.agent import xds
+
+            self._xds = xds.XdsProxy(self.session, self._tracker, clients, config.host)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -128,6 +139,8 @@ class Agent:
             log.error("The agent cannot save its registrations (%s). Repair its --data-dir.", error)
         self.addresses["http"] = join_host_port(*await self._http.start())
         self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
+        if self._xds is not None:
+            self.addresses["xds"] = join_host_port(*await self._xds.start(config.xds_port or 0))
         caching = self._lookups.keep_current(self._refresh_entry), self._lookups.keep_saved()
         self._tasks = list(map(asyncio.create_task, (session.run(), self._refresh(), *caching)))
         while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
@@ -164,6 +177,8 @@ class Agent:
         """Stop the agent. Its session stays open until it expires, so a restart is invisible."""
         self._dns.stop()
         await self._http.stop()
+        if self._xds is not None:
+            await self._xds.stop()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Decide how far an agent trusts the client of an HTTP request.
+"""Decide how far an agent trusts the client of an HTTP request or an xDS stream.
 
 The agent has no TLS port, and it can reach services that only its machine may use. The rules are:
 
@@ -10,7 +10,7 @@ The agent has no TLS port, and it can reach services that only its machine may u
 """
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from waypost._protocol.ip import is_loopback, read_address
@@ -52,18 +52,15 @@ class ClientPolicy:
             UnknownHost: The request may come from a web page.
         """
         token = query_token(http.query_string) or sent_token(http.headers)
-        if not _TOKEN.fullmatch(token):
-            raise Denied("The token contains spaces or special characters. Copy it again.")
+        _validate(token)
         # A web page can invent a token, and an open registry would accept it.
         self._hosts.check(http.headers)
         # A login has its credentials in the bodies of the request and the response.
         if token not in ("", NO_TOKEN) or path == "/v1/acl/login":
-            self._require_private_network(http)
+            self._require_private_network(http.client.address, http.client.is_exposed)
         if token or path.startswith(_NEEDS_OWN_TOKEN):
             return token or NO_TOKEN
-        # A proxy, a browser or a health check may act for a client that is not on this machine.
-        sender = sender_of(http.client.address, http.headers)
-        if not (is_loopback(sender) or _is_in(sender, self._default_token_from)):
+        if not self._may_borrow(http.client.address, http.headers):
             return NO_TOKEN
         if self._hosts.is_fixed(http.headers):
             return ""
@@ -76,9 +73,27 @@ class ClientPolicy:
             field="host",
         )
 
-    def _require_private_network(self, http: Request) -> None:
-        address = http.client.address
-        if http.client.is_exposed and not _is_in(address, self._tokens_from):
+    def token_of_stream(self, metadata: Mapping[str, str], address: str, is_exposed: bool) -> str:
+        """Return the token for an xDS stream, as ``token_of`` does.
+
+        The gRPC library hides the host name. No web page can open such a stream, and a client that
+        calls a tenant's name does not use the methods of xDS.
+        """
+        token = sent_token(metadata)
+        _validate(token)
+        if token not in ("", NO_TOKEN):
+            self._require_private_network(address, is_exposed)
+        # By default, Envoy adds only this header to the calls that it forwards.
+        is_lent = "x-forwarded-proto" not in metadata and self._may_borrow(address, metadata)
+        return token or ("" if is_lent else NO_TOKEN)
+
+    def _may_borrow(self, address: str, headers: Mapping[str, str]) -> bool:
+        # A proxy, a browser or a health check may act for a client that is not on this machine.
+        sender = sender_of(address, headers)
+        return is_loopback(sender) or _is_in(sender, self._default_token_from)
+
+    def _require_private_network(self, address: str, is_exposed: bool) -> None:
+        if is_exposed and not _is_in(address, self._tokens_from):
             raise Denied(
                 f"This agent accepts no tokens from {address}, because it has no TLS. Replace the "
                 "token, and use the agent of your own machine. If the client is a container on "
@@ -90,6 +105,11 @@ def check_origin_of(http: Request) -> str:
     """Return the origin of a request's checks, which limits where the agent connects for them."""
     sender = sender_of(http.client.address, http.headers)
     return ANYWHERE if sender and not http.client.is_exposed else sender
+
+
+def _validate(token: str) -> None:
+    if not _TOKEN.fullmatch(token):
+        raise Denied("The token contains spaces or special characters. Copy it again.")
 
 
 def _is_in(host: str, networks: Collection[Network]) -> bool:

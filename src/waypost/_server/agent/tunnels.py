@@ -1,14 +1,15 @@
-"""Send HTTP requests to a node through its native port.
+"""Send HTTP requests and xDS streams to a node through its native port.
 
 The native port is the only one that a connection string names, and its fingerprint verifies the
 node without a certificate authority. No HTTP library can open such a connection, so this module
-has a minimal HTTP/1.1 client. Each request in progress has its own connection.
+has a minimal HTTP/1.1 client. Each request in progress and each stream has its own connection.
 """
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import AsyncGenerator, Callable
 from http import HTTPStatus
-from typing import Final, cast
+from typing import Final, Literal, cast
 
 import httptools
 import msgspec
@@ -28,6 +29,7 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, describe, tenant_of
+from waypost._server.transport.relay import Stream
 from waypost.errors import (
     Overloaded,
     TimedOut,
@@ -51,6 +53,7 @@ BACKGROUND: Final = ""
 """The account of replays and refreshes, whose loops must not wait in the queue of one tenant."""
 NO_TOKEN: Final = "anonymous"
 """A token that stands for no token, and not for the default token. The value is Consul's."""
+_Api = Literal["http", "xds"]
 _HOP_HEADERS: Final = (b"connection", b"content-length", b"date", b"transfer-encoding")
 
 
@@ -135,6 +138,18 @@ class Tunnels:
             tunnel.abort()
         return response
 
+    @contextlib.asynccontextmanager
+    async def xds_stream(self, account: str) -> AsyncGenerator[Stream]:
+        """Open a connection for one gRPC stream, or raise ``NotSent``."""
+        async with self._opening.hold(account):
+            tunnel = await self._open("xds")
+        self._busy[tunnel] = False
+        try:
+            yield tunnel.as_stream()
+        finally:
+            del self._busy[tunnel]
+            tunnel.abort()
+
     def close(self) -> None:
         """Close all connections, so that their reads are repeated on another node."""
         self._is_closed = True
@@ -151,12 +166,12 @@ class Tunnels:
             tunnel.abort()
         return None
 
-    async def _open(self) -> "_Tunnel":
+    async def _open(self, api: _Api = "http") -> "_Tunnel":
         tunnel = _Tunnel(self._received)
         self._busy[tunnel] = False
         try:
             if not self._is_closed:
-                await self._connect(tunnel)
+                await self._connect(tunnel, api)
             if self._is_closed:
                 raise NotSent(f"The agent has left the node at {self._address}.")
         except BaseException:
@@ -166,12 +181,12 @@ class Tunnels:
             del self._busy[tunnel]
         return tunnel
 
-    async def _connect(self, tunnel: "_Tunnel") -> None:
+    async def _connect(self, tunnel: "_Tunnel", api: _Api) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
                 await connect_to_node(tunnel, addresses, self._address.port, self._fingerprint)
-                tunnel.hello = self._hello()
+                tunnel.hello = msgspec.structs.replace(self._hello(), api=api)
                 await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(tunnel.hello)))
         except (OSError, WaypostError) as error:
             why = str(error) or "no response"
@@ -208,6 +223,16 @@ class _Tunnel(asyncio.Protocol):
             return await self._response
         finally:
             self._response, self.used_s = None, loop.time()
+
+    def as_stream(self) -> Stream:
+        """Stop parsing HTTP, and return the connection's reader and writer."""
+        if self._transport is None or self._transport.is_closing():
+            raise NotSent("The node closed the connection.")
+        protocol = asyncio.StreamReaderProtocol(reader := asyncio.StreamReader())
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        loop = asyncio.get_running_loop()
+        return reader, asyncio.StreamWriter(self._transport, protocol, reader, loop)
 
     def release(self) -> None:
         """Drop the latest response, and stop counting it toward the account."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+from collections.abc import Generator
 from pathlib import Path
 from typing import Self
 
@@ -68,6 +69,16 @@ class SecuredCluster(contextlib.ExitStack):
         result = self.cli.run(*arguments, server=self.admin)
         assert result.code == 0, result
         return result.out
+
+    @contextlib.contextmanager
+    def without(self, name: str) -> Generator[None]:
+        """Let the admin's commands avoid a node, so that they do not wait for it."""
+        admin, address = self.admin, self.nodes[name].address
+        self.admin = admin.replace(f"{address},", "").replace(f",{address}", "")
+        try:
+            yield
+        finally:
+            self.admin = admin
 
     def allow(self, name: str, *options: str) -> str:
         """Create an identity, and return its connection string."""

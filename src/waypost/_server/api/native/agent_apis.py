@@ -1,4 +1,4 @@
-"""The HTTP and DNS APIs, as agents reach them through the native port."""
+"""The HTTP, DNS and xDS APIs, as agents reach them through the native port."""
 
 import asyncio
 from typing import Protocol
@@ -12,6 +12,10 @@ class AgentApis(Protocol):
 
     def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
         """Return the protocol for an agent's HTTP connection."""
+        ...
+
+    def accept_xds_tunnel(self, agent: ForwardingAgent) -> asyncio.Protocol:
+        """Return the protocol for an agent's connection that carries one gRPC stream."""
         ...
 
     async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:

@@ -200,7 +200,7 @@ class NativeConnection(FramedConnection):
         )
 
     def _open_tunnel(self, frame: Frame) -> bool:
-        """Pass the connection to the HTTP server if the frame is from an agent, and return True."""
+        """Pass the connection to another API if the frame is from an agent, and return True."""
         (kind, frame_id, body), transport = frame, self.transport
         if kind != wire.AGENT_TUNNEL or transport is None:
             return False
@@ -210,7 +210,10 @@ class NativeConnection(FramedConnection):
             principal = self.client_info.identify(tunnel.token)
             agent = ForwardingAgent(tunnel.name, tunnel.address, principal)
             agent.require_grant()
-            http = self._agent_apis.accept_tunnel(agent, self.is_tls)
+            if tunnel.api == "xds":
+                protocol = self._agent_apis.accept_xds_tunnel(agent)
+            else:
+                protocol = self._agent_apis.accept_tunnel(agent, self.is_tls)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             self.abort()
         except WaypostError as error:
@@ -218,8 +221,8 @@ class NativeConnection(FramedConnection):
         else:
             self._leave()
             transport.write(encode_frame(wire.PIECE, frame_id, wire.encode(b"")))
-            transport.set_protocol(http)
-            http.connection_made(transport)
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
         return True
 
     def _hand_over_peer(self, frames: list[Frame]) -> bool:

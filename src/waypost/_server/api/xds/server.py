@@ -7,7 +7,7 @@ works with uvloop, and only occupies the loop while a message is being processed
 import asyncio
 import contextlib
 import errno
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from functools import partial
 from typing import Final, cast
 from urllib.parse import unquote
@@ -29,9 +29,10 @@ from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
+from waypost._server.api.xds.tunnel import TunneledCall, TunnelProtocol
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
@@ -84,13 +85,61 @@ _ROOM_S: Final = 0.1
 The interval is short compared with the time that those responses need.
 """
 _UNREAD: Final = "bytes of unread xDS responses"
-_STOP_S: Final = 0.2
+STOP_S: Final = 0.2
 """The time that the gRPC server waits for open streams during shutdown.
 
 An xDS stream stays open indefinitely, so a longer wait would only delay the shutdown.
 """
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
+Handler = Callable[[_Context], Awaitable[None]]
+
+
+async def start_server(
+    host: str, port: int, handler_of: Callable[[str], Handler | None], tracker: ConnectionTracker
+) -> tuple[grpc.aio.Server, int]:
+    """Start a gRPC server for streaming methods, and return it with its port.
+
+    Raise ``OSError`` if the address is in use or does not belong to this machine.
+    """
+    connections_max = tracker.capacities["xds"] = tracker.files.max // _FILES_SHARE
+    options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
+    server = grpc.aio.server(handlers=(_Methods(handler_of),), options=options)
+    try:
+        port = server.add_insecure_port(join_host_port(host, port))
+    except RuntimeError as error:
+        await server.stop(None)
+        raise OSError(errno.EADDRINUSE, f"The xDS server cannot listen on port {port}.") from error
+    await server.start()
+    return server, port
+
+
+class _Methods(grpc.GenericRpcHandler):
+    def __init__(self, handler_of: Callable[[str], Handler | None]) -> None:
+        self._handler_of = handler_of
+
+    def service(
+        self, handler_call_details: grpc.HandlerCallDetails
+    ) -> "grpc.RpcMethodHandler[bytes, bytes] | None":
+        if (handler := self._handler_of(handler_call_details.method.removeprefix("/"))) is None:
+            return None
+
+        async def handle(_: object, context: _Context) -> None:
+            await handler(context)
+
+        return grpc.stream_stream_rpc_method_handler(handle)
+
+
+def metadata_of(context: _Context) -> dict[str, str]:
+    """Return the text entries of a stream's metadata."""
+    sent = context.invocation_metadata() or ()
+    return {name: value for name, value in sent if isinstance(value, str)}
+
+
+def peer_of(context: _Context, own_host: str) -> tuple[str, bool]:
+    """Return the address of a plaintext client, and True if it is on another machine."""
+    host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
+    return host, not (is_loopback(host) or host == own_host)
 
 
 class XdsServer:
@@ -103,6 +152,7 @@ class XdsServer:
         self.streams = XdsStreams(registry.unfiltered)
         self.mode: AuthMode = "open"
         self._servers: list[grpc.aio.Server] = []
+        self._tunnels: set[asyncio.Task[None]] = set()
         self._front: TlsFront | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
@@ -140,33 +190,40 @@ class XdsServer:
         return self._host, self._listener.address[1]
 
     async def _serve(self, host: str, port: int, *, is_behind_front: bool) -> int:
-        def handler(kind: type[SotwStream | DeltaStream]) -> "grpc.RpcMethodHandler[bytes, bytes]":
-            async def handle(_: object, context: _Context) -> None:
-                await _StreamHandler(self, context, kind).run(is_behind_front)
-
-            return grpc.stream_stream_rpc_method_handler(handle)
-
-        connections_max = self._registry.files.max // _FILES_SHARE
-        self._registry.connection_tracker.capacities["xds"] = connections_max
-        options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
-        server = grpc.aio.server(options=options)
-        methods = {name: handler(kind) for name, kind in METHODS.items()}
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
+        server, port = await start_server(
+            host,
+            port,
+            lambda method: self._handler_of(method, is_behind_front),
+            self._registry.connection_tracker,
+        )
         self._servers.append(server)
-        try:
-            port = server.add_insecure_port(join_host_port(host, port))
-        except RuntimeError as error:
-            raise OSError(
-                errno.EADDRINUSE, f"The xDS server cannot listen on port {port}."
-            ) from error
-        await server.start()
         return port
+
+    def _handler_of(self, method: str, is_behind_front: bool) -> Handler | None:
+        """Return the handler of ``SERVICE/METHOD``, or None if the node has no such method."""
+        service, _, name = method.partition("/")
+        if service == SERVICE and name in METHODS:
+            return lambda context: _StreamHandler(self, context, METHODS[name]).run(is_behind_front)
+        return None
+
+    def accept_tunnel(self, agent: Principal | None) -> asyncio.Protocol:
+        """Create the protocol for a connection that an agent has opened on the native port."""
+
+        async def handle(method: str, call: TunneledCall) -> None:
+            if (handler := self._handler_of(method, False)) is None:
+                await call.abort(grpc.StatusCode.UNIMPLEMENTED, "Waypost has no such method.")
+            await handler(cast("_Context", call))
+
+        return TunnelProtocol(handle, self._registry.connection_tracker, agent, self._tunnels)
 
     async def stop(self) -> None:
         """Stop accepting streams and close the open streams, so that clients fail over."""
         if self._listener is not None:
             self._listener.close()
-        await asyncio.gather(*(server.stop(_STOP_S) for server in self._servers))
+        for task in self._tunnels:
+            task.cancel()
+        await asyncio.gather(*self._tunnels, return_exceptions=True)
+        await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
         if self._front is not None:
             await self._front.close()
 
@@ -186,13 +243,13 @@ class XdsServer:
 
         The stream counts toward the principal's stream limit until the context exits.
         """
-        sent = context.invocation_metadata() or ()
-        metadata = {name: value for name, value in sent if isinstance(value, str)}
+        metadata, call = metadata_of(context), cast("object", context)
         with contextlib.ExitStack() as at_end:
             tls_client, shown = None, b""
-            if not is_behind_front:
-                host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
-                is_exposed = not (is_loopback(host) or host == self._host)
+            if isinstance(call, TunneledCall):
+                host, is_exposed = call.address, call.is_exposed
+            elif not is_behind_front:
+                host, is_exposed = peer_of(context, self._host)
             elif self._front is not None and context.peer() in self._front.clients:
                 tls_client, is_exposed = self._front.clients[context.peer()], False
                 host, shown = tls_client.client_info.address, tls_client.certificate
@@ -202,6 +259,8 @@ class XdsServer:
             tracker = self._registry.connection_tracker
             client_info = tracker.enter("xds", host, is_exposed=is_exposed)
             at_end.callback(client_info.leave)
+            if isinstance(call, TunneledCall):
+                call.client_info = client_info
             client_info.is_relayed = not sender_of(client_info.address, metadata)
             token_hashes = self._certificates.token_hashes_of(shown) if shown else []
             try:
@@ -288,7 +347,7 @@ class _StreamHandler:
                     await self._read()
                     writing.cancel()
         except* WaypostError as errors:
-            status = _status_of(errors.exceptions[0])
+            status = status_of(errors.exceptions[0])
             if isinstance(errors.exceptions[0], TokenExpired):
                 self._context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
         except* grpc.aio.InternalError:
@@ -345,7 +404,7 @@ class _StreamHandler:
             while (response := await self._take()) is not None:
                 self._server.streams.responses += 1
                 size = sum(len(resource.body) for resource in response.resources)
-                async with _room_for(size, self._client_info):
+                async with room_for(size, self._client_info):
                     chunks = cooperatively(joined(encode(response, self._server.version)))
                     await self._context.write(b"".join([chunk async for chunk in chunks]))
             await self._due.wait()
@@ -380,7 +439,7 @@ class _StreamHandler:
 
 
 @contextlib.asynccontextmanager
-async def _room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
+async def room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
     """Wait until a client has room for another unread response, and limit the time to send it."""
     if size <= WRITE_BUFFER_BYTES or (usage := client_info.usage) is None:
         yield
@@ -400,7 +459,7 @@ async def _room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
         usage.give_back(_UNREAD, size)
 
 
-def _status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:
+def status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:
     match error:
         case Overloaded():
             return grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)

@@ -1,0 +1,86 @@
+"""Real xDS clients follow a split on three secured nodes, and survive the loss of each node."""
+
+import contextlib
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
+from tests.support.clients.xds.providers import Provider
+from tests.support.clients.xds.secured_cluster import SecuredCluster
+from tests.support.waiting import poll_until
+
+CHANGE_S = 10
+"""The time in which a client must see a change after the loss of a node."""
+CALLS = 5_000
+"""With this many random picks, two points are 4.7 standard deviations of a 10% share."""
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[SecuredCluster]:
+    """Return a cluster in which ``rpc`` and ``web`` have the versions "old" and "new"."""
+    with SecuredCluster(tmp_path) as cluster:
+        for name in ("old", "new"):
+            provider = Provider(name)
+            cluster.callback(provider.stop)
+            cluster.register("rpc", name, provider.grpc_port, "--version", name)
+            cluster.register("web", name, provider.http_port, "--version", name)
+        yield cluster
+
+
+def split(cluster: SecuredCluster, *shares: str) -> None:
+    for service in ("rpc", "web"):
+        cluster.run("split", service, *shares)
+
+
+def wait_for(callers: Mapping[str, Caller], versions: set[str], *, may_fail: bool = False) -> None:
+    """Wait until the calls of each client reach exactly these versions."""
+
+    def has_followed(kind: str) -> bool:
+        counts = callers[kind].call(40)
+        assert may_fail or set(counts) <= {"old", "new"}, (kind, counts)
+        return set(counts) == versions
+
+    for kind, caller in callers.items():
+        poll_until(lambda: has_followed(kind), lambda: (kind, caller.log()))  # noqa: B023
+
+
+def check_split(cluster: SecuredCluster, callers: Mapping[str, Caller]) -> None:
+    split(cluster, "new=100")
+    wait_for(callers, {"new"}, may_fail=True)
+    split(cluster, "old=90", "new=10")
+    wait_for(callers, {"old", "new"})
+    for kind, caller in callers.items():
+        calls = CALLS if kind in GRPC_CLIENTS else 500  # Envoy does not pick at random.
+        shares = {name: 100 * count / calls for name, count in caller.call(calls).items()}
+        print(kind, shares)
+        assert shares == pytest.approx({"old": 90, "new": 10}, abs=2), kind
+
+
+def check_losses(cluster: SecuredCluster, callers: Mapping[str, Caller], *faults: str) -> None:
+    """Lose each node in turn. A client stays on its node until then, so each client is hit."""
+    versions = ["old", "new"]
+    for fault in faults:
+        for name, node in cluster.nodes.items():
+            node.kill() if fault == "kill" else node.process.pause()
+            lost_s = time.monotonic()
+            with cluster.without(name):
+                split(cluster, f"{versions[0]}=100")
+            wait_for(callers, {versions[0]})
+            print(fault, name, elapsed_s := round(time.monotonic() - lost_s, 1))
+            assert elapsed_s < CHANGE_S, (fault, name)
+            node.start() if fault == "kill" else node.process.resume()
+            versions.reverse()
+
+
+def test_every_client_follows_a_split_and_survives_each_node(cluster: SecuredCluster) -> None:
+    with contextlib.ExitStack() as stack:
+        callers: dict[str, Caller] = {
+            kind: stack.enter_context(cluster.grpc_client(kind, "rpc")) for kind in GRPC_CLIENTS
+        }
+        callers["envoy"] = stack.enter_context(cluster.envoy("web"))
+        check_split(cluster, callers)
+        check_losses(cluster, callers, "kill", "hang")
