@@ -49,13 +49,14 @@ class Tally:
         status: str,
         latency_ns: int | None,
         count: int = 1,
+        is_pinned: bool = False,
     ) -> None:
         """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
         if status in FAILURES:
             bucket = FAILED
         else:
             bucket = UNTIMED if latency_ns is None else bucket_of(latency_ns)
-        self.attempts[service, instance_id, version, False, status, bucket] += count
+        self.attempts[service, instance_id, version, is_pinned, status, bucket] += count
 
     def take_reports(
         self, source: TrafficSource, consumer: str, period_ms: int

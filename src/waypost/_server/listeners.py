@@ -232,7 +232,7 @@ class XdsListener(Listener):
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
-        self.server = _import_xds()(context.node, context.registry, context.config.host)
+        self.server = _import_xds()(context.node, context.features, context.config.host)
         context.follow_auth_mode(self.server.set_auth_mode)
 
     async def start(self) -> None:

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -477,6 +478,23 @@ XDS: dict[str, tuple[str, ...]] = dict.fromkeys(
     ("StreamAggregatedResources", "DeltaAggregatedResources"), IN_ORDER
 )
 """The resource types that are requested with ``XDS_NAMES``, and then rejected, in each method."""
+_CLUSTERS = ["orders", "orders:v=" + TEXT, *XDS_NAMES]
+XDS_REPORTS: dict[str, list[bytes]] = {
+    reports.ACCESS_LOGS: [
+        reports.access_logs(
+            *(
+                reports.entry(kind, 2**32 - 1, cluster=name, port=2**32 - 1, ms=-1)
+                for name in _CLUSTERS
+                for kind in (reports.CALL, reports.ATTEMPT, reports.OPEN_ATTEMPT)
+            )
+        ),
+        reports.access_logs(*[{}] * 100_000),
+    ],
+    reports.LOAD_REPORTS: [
+        reports.load_report({name: [reports.locality("1", 0, 2**64 - 1)] for name in _CLUSTERS}),
+        reports.load_report({"odd": [reports.locality(TEXT, 1, 1)]}),
+    ],
+}
 
 DNS: dict[type, list[str]] = {
     dns.OfService: ["odd.service.waypost", "a." * 100 + "orders.service.waypost"],

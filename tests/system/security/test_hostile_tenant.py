@@ -50,6 +50,7 @@ from waypost._protocol.trust_rules import TrustRule
 from waypost._server.api.dns.names import Meaning
 from waypost._server.api.nacos import payloads
 from waypost._server.api.xds import server as xds
+from waypost._server.api.xds.report_streams import REPORT_METHODS
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -87,6 +88,7 @@ async def test_every_operation_has_a_hostile_request(server: LocalServer) -> Non
     assert set(hostile.COMMANDS) == set(get_args(ClientCommand))
     assert set(hostile.NACOS_GRPC) == set(payloads._TYPES)
     assert set(hostile.XDS) == set(xds.METHODS)
+    assert set(hostile.XDS_REPORTS) == {f"/{service}/{name}" for service, name in REPORT_METHODS}
     assert set(hostile.DNS) == set(get_args(Meaning))
 
 
@@ -174,6 +176,7 @@ class Attacker(Client):
             ("native ", hostile.NATIVE, self.native),
             ("nacos ", hostile.NACOS_GRPC, self.nacos),
             ("xds ", hostile.XDS, self.reject_resources),
+            ("xds ", hostile.XDS_REPORTS, self.report_calls),
             ("dns ", hostile.DNS, self.dns),
         ):
             for operation, cases in table.items():
@@ -229,6 +232,13 @@ class Attacker(Client):
                 type_url=kind, response_nonce="1", error_detail={"message": hostile.TEXT}
             )
             await stream.write(nack.SerializeToString())
+        return True
+
+    async def report_calls(self, method: Any, message: Any) -> bool:
+        async with grpc.aio.insecure_channel(self.server.addresses["xds"]) as channel:
+            metadata = (("x-consul-token", self.token),)
+            async for _ in channel.stream_stream(method)(iter([message]), metadata=metadata):
+                pass
         return True
 
     async def dns(self, _: Any, name: Any) -> bool:

@@ -7,7 +7,8 @@ clients. The most common weight in a zone gets no sub-zone, so a zone with unifo
 as a single plain locality.
 
 A split only changes these weights, so a client applies it with a single update and never waits for
-another cluster. Each version then has its own localities.
+another cluster. Each version has its own localities, also without a split, because gRPC reports its
+calls by locality.
 
 Addresses are always numeric and unique, every weight is at least 1, and the sum of the weights fits
 in 32 bits. Otherwise, clients would reject the response or skip the locality.
@@ -25,6 +26,7 @@ import msgspec
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
+from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.split_weights import fractions_of
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record, is_resolvable
@@ -38,6 +40,9 @@ _FRACTION: Final = 1000
 """The factor that converts fractional weights to integers, preserving three decimal places."""
 _SPLIT_TOTAL: Final = 10**9
 """The sum of the weights under a split, which keeps a small share of many instances exact."""
+
+_Group = tuple[str, str, int, str]
+"""A site, a zone, a weight and a version."""
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
@@ -55,7 +60,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
-    """A group of endpoints that have the same site, zone and weight."""
+    """A group of endpoints that have the same site, zone, weight and version."""
 
     zone: str
     sub_zone: str
@@ -65,16 +70,28 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     """The site, which is sent as the xDS region. It is empty for the local site."""
 
 
-def localities_of(endpoints: Iterable[XdsEndpoint]) -> Steps[list[Locality]]:
-    """Group the endpoints of a service into localities, in a deterministic order."""
-    groups: dict[tuple[str, str, int], list[XdsEndpoint]] = {}
-    for endpoint in endpoints:
-        groups.setdefault((endpoint.site, endpoint.zone, endpoint.weight), []).append(endpoint)
+def localities_of(endpoints: list[XdsEndpoint]) -> Steps[list[Locality]]:
+    """Group the endpoints of a service into localities, in a deterministic order.
+
+    A version gets no locality without a healthy endpoint, for the reason in ``split_localities``.
+    """
+    usable: set[_Group] = set()
+    for each in endpoints:
+        if each.health == HEALTHY:
+            usable.add((each.site, each.zone, each.weight, each.version))
+        yield
+    groups: dict[_Group, list[XdsEndpoint]] = {}
+    for each in endpoints:
+        group = each.site, each.zone, each.weight, each.version
+        groups.setdefault(group if group in usable else (*group[:3], ""), []).append(each)
         yield
     bare, localities = _commonest(groups), list[Locality]()
-    for site, zone, weight in sorted(groups):
-        members = groups[site, zone, weight]
-        sub_zone = "" if bare[zone] == weight else f"weight-{weight}"
+    for site, zone, weight, version in sorted(groups):
+        members = groups[site, zone, weight, version]
+        if version:
+            sub_zone = sub_zone_of(version, weight)
+        else:
+            sub_zone = "" if bare[zone] == weight else f"weight-{weight}"
         # Use a weight of at least 1, because clients ignore a locality with weight 0.
         total = sum(each.weight for each in members if each.health == HEALTHY) or 1
         localities.append(Locality(zone, sub_zone, total, tuple(members), site))
@@ -98,7 +115,7 @@ def split_localities(
     for each, fraction in zip(endpoints, fractions, strict=True):
         if fraction:
             # The name must not depend on the share, or each step would replace the locality.
-            place = each.site, each.zone, f"version-{each.version}-weight-{each.weight}"
+            place = each.site, each.zone, sub_zone_of(each.version, each.weight)
             weight = max(1, round(fraction * _SPLIT_TOTAL))
             groups.setdefault(place, []).append(msgspec.structs.replace(each, weight=weight))
         yield
@@ -188,9 +205,9 @@ def _weights(declared: list[float | None]) -> list[int]:
     return [max(1, round(weight * factor)) for weight in weights]
 
 
-def _commonest(groups: dict[tuple[str, str, int], list[XdsEndpoint]]) -> dict[str, int]:
+def _commonest(groups: dict[_Group, list[XdsEndpoint]]) -> dict[str, int]:
     counts: dict[str, Counter[int]] = {}
-    for (_, zone, weight), members in groups.items():
+    for (_, zone, weight, _), members in groups.items():
         counts.setdefault(zone, Counter())[weight] += len(members)
     return {
         zone: min(weights, key=lambda weight: (-weights[weight], weight))

@@ -3,7 +3,7 @@
 Responses are assembled from pre-encoded resources, so a resource is encoded only once however many
 streams receive it.
 
-The field numbers come from Envoy's ``discovery.proto``.
+The field numbers come from Envoy's v3 API, and a test compares them with its definitions.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from waypost._server.interop import protobuf
 from waypost.errors import Invalid, shortened
 from waypost.model._limits import TEXT_CHARS_MAX
 
-_FIELDS: Final = {
+FIELDS: Final = {
     "Node": {1: "string id", 6: "string user_agent_name"},
     "Status": {2: "string message"},
     "Entry": {1: "string key", 2: "string value"},
@@ -39,27 +39,91 @@ _FIELDS: Final = {
         6: "string response_nonce",
         7: "Status error_detail",
     },
+    # Load reports
+    "Duration": {1: "int64 seconds", 2: "int32 nanos"},
+    "LoadStatsRequest": {1: "Node node", 2: "repeated ClusterStats cluster_stats"},
+    "ClusterStats": {
+        1: "string cluster_name",
+        2: "repeated UpstreamLocalityStats upstream_locality_stats",
+        3: "uint64 total_dropped_requests",
+        4: "Duration load_report_interval",
+    },
+    "UpstreamLocalityStats": {
+        1: "Locality locality",
+        2: "uint64 total_successful_requests",
+        4: "uint64 total_error_requests",
+    },
+    "Locality": {1: "string region", 3: "string sub_zone"},
+    # Access logs
+    "StreamAccessLogsMessage": {1: "Identifier identifier", 2: "HTTPAccessLogEntries http_logs"},
+    "Identifier": {1: "Node node"},
+    "HTTPAccessLogEntries": {1: "repeated HTTPAccessLogEntry log_entry"},
+    "HTTPAccessLogEntry": {
+        1: "AccessLogCommon common_properties",
+        4: "HTTPResponseProperties response",
+    },
+    "AccessLogCommon": {
+        5: "bytes start_time",
+        9: "Duration time_to_first_upstream_rx_byte",
+        10: "Duration time_to_last_upstream_rx_byte",
+        13: "bytes upstream_remote_address",
+        15: "string upstream_cluster",
+        16: "ResponseFlags response_flags",
+        19: "string route_name",
+        23: "Duration duration",
+        33: "int32 access_log_type",
+    },
+    "Address": {1: "SocketAddress socket_address"},
+    "SocketAddress": {2: "string address", 3: "uint32 port_value"},
+    "ResponseFlags": {
+        2: "bool no_healthy_upstream",
+        3: "bool upstream_request_timeout",
+        4: "bool local_reset",
+        5: "bool upstream_remote_reset",
+        6: "bool upstream_connection_failure",
+        7: "bool upstream_connection_termination",
+        8: "bool upstream_overflow",
+        15: "bool downstream_connection_termination",
+        17: "bool stream_idle_timeout",
+        19: "bool downstream_protocol_error",
+        20: "bool upstream_max_stream_duration_reached",
+        23: "bool duration_timeout",
+        24: "bool upstream_protocol_error",
+        25: "bool no_cluster_found",
+        28: "bool downstream_remote_reset",
+    },
+    "HTTPResponseProperties": {
+        1: "UInt32Value response_code",
+        4: "repeated Header response_headers",
+        5: "repeated Header response_trailers",
+        6: "bytes response_code_details",
+    },
+    "UInt32Value": {1: "uint32 value"},
+    "Header": {1: "bytes key", 2: "bytes value"},
 }
 """The request fields that the server reads, by message and field number.
 
 The parser skips all other fields. With Envoy's complete definitions, it would spend up to 200 ms on
-the metadata of a node.
+the metadata of a node. A field is declared as bytes if it only serves as a key, or if a provider
+could make the whole message invalid with malformed UTF-8.
 """
 _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
 
 
 def _message_classes() -> dict[str, Any]:
-    """Build the protobuf classes for ``_FIELDS``."""
+    """Build the protobuf classes for ``FIELDS``."""
     descriptors: Any = import_module("google.protobuf.descriptor_pb2")
     file = descriptors.FileDescriptorProto(name="requests.proto", syntax="proto3")
-    for message_name, fields in _FIELDS.items():
+    for message_name, fields in FIELDS.items():
         message = file.message_type.add(name=message_name)
         for number, declaration in fields.items():
             *repeated, kind, name = declaration.split()
             label = "LABEL_REPEATED" if repeated else "LABEL_OPTIONAL"
-            field = message.field.add(name=name, number=number, label=label, type="TYPE_STRING")
-            if kind in _FIELDS:
+            field = message.field.add(name=name, number=number, label=label)
+            if kind in FIELDS:
                 field.type, field.type_name = field.TYPE_MESSAGE, f".{kind}"
+            else:
+                field.type = getattr(field, f"TYPE_{kind.upper()}")
     classes: dict[str, Any] = import_module("google.protobuf.message_factory").GetMessages([file])
     return classes
 
@@ -73,7 +137,7 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
     The name may be empty, because clients only have to send their name in the first request of a
     stream.
     """
-    message = _parsed(_CLASSES["DiscoveryRequest"], data)
+    message = parse("DiscoveryRequest", data)
     validate_count(len(message.resource_names))
     request = SotwRequest(
         kind=message.type_url,
@@ -82,7 +146,7 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
         version=message.version_info,
         error=_error(message),
     )
-    return request, _client(message)
+    return request, client_of(message)
 
 
 def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
@@ -91,7 +155,7 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
     The name may be empty, because clients only have to send their name in the first request of a
     stream.
     """
-    message = _parsed(_CLASSES["DeltaDiscoveryRequest"], data)
+    message = parse("DeltaDiscoveryRequest", data)
     subscribe, unsubscribe = message.resource_names_subscribe, message.resource_names_unsubscribe
     validate_count(max(len(subscribe) + len(unsubscribe), len(message.initial_resource_versions)))
     request = DeltaRequest(
@@ -102,7 +166,7 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
         nonce=message.response_nonce,
         error=_error(message),
     )
-    return request, _client(message)
+    return request, client_of(message)
 
 
 def encode_sotw(response: Response, version: str) -> Iterator[bytes]:
@@ -123,20 +187,20 @@ def encode_delta(response: Response, version: str) -> Iterator[bytes]:
         yield protobuf.message(6, name.encode())
 
 
-def _parsed(kind: Any, data: bytes) -> Any:
+def parse(kind: str, data: bytes) -> Any:
+    """Parse a message of a type in ``FIELDS``, or raise ``Invalid``."""
     try:
-        return kind.FromString(data)
+        return _CLASSES[kind].FromString(data)
     except _DecodeError:
-        raise Invalid(
-            f"The request ({len(data)} bytes) is not a valid {kind.DESCRIPTOR.name}."
-        ) from None
+        raise Invalid(f"The request ({len(data)} bytes) is not a valid {kind}.") from None
 
 
 def _error(message: Any) -> str | None:
     return shortened(message.error_detail.message) if message.HasField("error_detail") else None
 
 
-def _client(message: Any) -> str:
+def client_of(message: Any) -> str:
+    """Return the name in a message's ``node`` field."""
     node = message.node
     return shortened(" ".join(filter(None, (node.id, node.user_agent_name))), TEXT_CHARS_MAX)
 

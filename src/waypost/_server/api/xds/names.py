@@ -8,6 +8,9 @@ colon.
 
 The cluster ``orders:v=2.15`` contains one version of a service, and receives the calls that are
 pinned to that version.
+
+Clients repeat two other names in their reports. The name of a route contains its cluster, and the
+sub-zone of a locality contains the version of its instances.
 """
 
 from typing import Final
@@ -17,6 +20,8 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, validate_service
 
 _VERSION: Final = ":v="
+ROUTE_PREFIX: Final = "waypost:"
+"""The text before the cluster in a route's name, which tells the route from Envoy's other ones."""
 
 
 def service_of(name: str) -> ServiceName:
@@ -45,3 +50,13 @@ def name_of(service: ServiceName, version: str = "") -> str:
     """Return a service's canonical resource name, as used in wildcard results and references."""
     name = quote(dotted_name(service), safe="/")
     return name + _VERSION + quote(version) if version else name
+
+
+def sub_zone_of(version: str, weight: int) -> str:
+    """Return the sub-zone for the instances of one version and weight."""
+    return f"version-{version}-weight-{weight}"
+
+
+def version_in(sub_zone: str) -> str:
+    """Return the version in a result of ``sub_zone_of``, or "" for any other sub-zone."""
+    return sub_zone.rpartition("-weight-")[0].removeprefix("version-")

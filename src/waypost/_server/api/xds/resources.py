@@ -34,7 +34,13 @@ from waypost._server.api.xds.endpoints import (
     numeric,
     split_localities,
 )
-from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
+from waypost._server.api.xds.names import (
+    ROUTE_PREFIX,
+    is_canonical,
+    name_of,
+    service_of,
+    version_of,
+)
 from waypost._server.api.xds.schema import ENUMS, TYPE_PREFIX, Message, encode, pack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
@@ -142,11 +148,10 @@ def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
 def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
     cluster = name_of(service)
     pinned = [_pinned_route(service, version) for version in assignments.pinned]
-    everything = {
-        "name": cluster,
-        "domains": ["*"],
-        "routes": [*pinned, {"match": {"prefix": ""}, "route": {"cluster": cluster}}],
-    }
+    routes = [*pinned, {"match": {"prefix": ""}, "route": {"cluster": cluster}}]
+    # Only the route's name tells for which cluster Envoy has found no instance.
+    routes = [{**each, "name": ROUTE_PREFIX + each["route"]["cluster"]} for each in routes]
+    everything = {"name": cluster, "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}
 
 
@@ -165,6 +170,7 @@ def _cluster(name: str, service: ServiceName, _: Assignments) -> Message:
             "service_name": name_of(service, version_of(name)),
         },
         "lb_policy": "ROUND_ROBIN",
+        "lrs_server": {"self": {}},  # Makes gRPC send load reports. Envoy ignores the field.
         "connect_timeout": CONNECT_TIMEOUT_S,
         # Disable Envoy's panic mode, which sends traffic to unhealthy instances when only a few
         # instances are healthy. The registry already limits mass evictions and falls back to

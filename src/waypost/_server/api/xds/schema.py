@@ -22,7 +22,7 @@ TYPE_PREFIX: Final = "type.googleapis.com/"
 
 FIELDS: Final[dict[str, dict[int, str]]] = {
     "Empty": {},  # Stands for any message that is sent without fields.
-    "ConfigSource": {3: "Empty ads", 6: "ApiVersion resource_api_version"},
+    "ConfigSource": {3: "Empty ads", 5: "Empty self", 6: "ApiVersion resource_api_version"},
     # Listeners
     "Listener": {1: "string name", 19: "ApiListener api_listener"},
     "ApiListener": {1: "Any api_listener"},
@@ -33,7 +33,7 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
     # Routes
     "RouteConfiguration": {1: "string name", 2: "repeated VirtualHost virtual_hosts"},
     "VirtualHost": {1: "string name", 2: "repeated string domains", 3: "repeated Route routes"},
-    "Route": {1: "RouteMatch match", 2: "RouteAction route"},
+    "Route": {1: "RouteMatch match", 2: "RouteAction route", 14: "string name"},
     "RouteMatch": {1: "string prefix", 6: "repeated HeaderMatcher headers"},
     "HeaderMatcher": {1: "string name", 13: "StringMatcher string_match"},
     "StringMatcher": {1: "string exact", 5: "RegexMatcher safe_regex"},
@@ -48,6 +48,7 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
         6: "LbPolicy lb_policy",
         27: "CommonLbConfig common_lb_config",
         36: "map Any typed_extension_protocol_options",
+        42: "ConfigSource lrs_server",
     },
     "EdsClusterConfig": {1: "ConfigSource eds_config", 2: "string service_name"},
     "CommonLbConfig": {1: "Percent healthy_panic_threshold"},
@@ -76,6 +77,8 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
     "Endpoint": {1: "Address address"},
     "Address": {1: "SocketAddress socket_address"},
     "SocketAddress": {2: "string address", 3: "uint32 port_value"},
+    # Load reports
+    "LoadStatsResponse": {2: "Duration load_reporting_interval", 4: "bool send_all_clusters"},
 }
 """The fields that the server sends, by message and field number."""
 

@@ -1,4 +1,4 @@
-"""Serve the xDS Aggregated Discovery Service over gRPC on the node's event loop.
+"""Serve the xDS Aggregated Discovery Service and the clients' reports on the node's event loop.
 
 ``grpc.aio`` does its I/O in native threads and wakes the event loop through a socket. It therefore
 works with uvloop, and only occupies the loop while a message is being processed.
@@ -25,11 +25,14 @@ from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._server.api.xds.names import service_of
+from waypost._server.api.xds.report_reader import ReportReader
+from waypost._server.api.xds.report_streams import REPORT_METHODS, ReportBudget, ReportStream
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.api.xds.tunnel import TunneledCall, TunnelProtocol
+from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
@@ -37,7 +40,6 @@ from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
@@ -145,9 +147,12 @@ def peer_of(context: _Context, own_host: str) -> tuple[str, bool]:
 class XdsServer:
     """The xDS server of one node."""
 
-    def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
+    def __init__(self, node: Node, features: Features, host: str) -> None:
         self._node = node
-        self._registry = registry
+        self._features = features
+        self._registry = registry = features.registry
+        self._report_budget = ReportBudget(asyncio.get_running_loop().time)
+        self._report_streams = 0
         self._host = host
         self.streams = XdsStreams(registry.unfiltered)
         self.mode: AuthMode = "open"
@@ -204,6 +209,8 @@ class XdsServer:
         service, _, name = method.partition("/")
         if service == SERVICE and name in METHODS:
             return lambda context: _StreamHandler(self, context, METHODS[name]).run(is_behind_front)
+        if reader := REPORT_METHODS.get((service, name)):
+            return lambda context: self._read_reports(context, reader, is_behind_front)
         return None
 
     def accept_tunnel(self, agent: Principal | None) -> asyncio.Protocol:
@@ -215,6 +222,26 @@ class XdsServer:
             await handler(cast("_Context", call))
 
         return TunnelProtocol(handle, self._registry.connection_tracker, agent, self._tunnels)
+
+    async def _read_reports(
+        self, context: _Context, kind: type[ReportReader], is_behind_front: bool
+    ) -> None:
+        async with _ending_with_status(context):
+            with self.admitted(context, is_behind_front, "xDS report streams") as admitted:
+                if self._report_streams >= STREAMS_MAX:
+                    raise Overloaded(
+                        f"This node has reached its limit of {STREAMS_MAX} streams of reports. "
+                        "Try another node."
+                    )
+                principal, client_info = admitted
+                ACCOUNT.set(client_info.account)
+                check = partial(self.check_principal, principal)
+                stream = ReportStream(kind, self._features, self._report_budget, admitted, check)
+                self._report_streams += 1
+                try:
+                    await stream.run(context)
+                finally:
+                    self._report_streams -= 1
 
     async def stop(self) -> None:
         """Stop accepting streams and close the open streams, so that clients fail over."""
@@ -237,11 +264,11 @@ class XdsServer:
 
     @contextlib.contextmanager
     def admitted(
-        self, context: _Context, is_behind_front: bool
+        self, context: _Context, is_behind_front: bool, what: str = "xDS streams"
     ) -> Generator[tuple[Principal | None, ClientInfo]]:
         """Authenticate a stream, and yield its principal and its client.
 
-        The stream counts toward the principal's stream limit until the context exits.
+        The stream counts toward the principal's limit for ``what`` until the context exits.
         """
         metadata, call = metadata_of(context), cast("object", context)
         with contextlib.ExitStack() as at_end:
@@ -270,10 +297,21 @@ class XdsServer:
                 raise
             if tls_client is not None:
                 at_end.enter_context(tls_client.carrying_stream())
-            with share_of(
-                None if principal is None else principal.usage, "xDS streams", STREAMS_MAX
-            ):
+            with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
+
+    def check_principal(self, principal: Principal | None) -> None:
+        """Raise an error if a client's access has changed since its stream was opened."""
+        if principal is None:
+            if self.mode == "enforced":
+                raise Unavailable(
+                    "This registry now requires authentication. Reconnect with a token."
+                )
+            return
+        before = principal.identity.grants
+        principal.refresh()
+        if principal.identity.grants != before:
+            raise Unavailable("The grants of this client have changed. Reconnect to continue.")
 
     def filtered_for(self, principal: Principal | None) -> Source:
         """Return the resources that a principal may see."""
@@ -331,8 +369,11 @@ class _StreamHandler:
 
     async def run(self, is_behind_front: bool) -> None:
         """Serve the stream until the client disconnects or the server stops."""
-        status: tuple[grpc.StatusCode, str] | None = None
-        streams, is_gone = self._server.streams, False
+        async with _ending_with_status(self._context):
+            await self._run(is_behind_front)
+
+    async def _run(self, is_behind_front: bool) -> None:
+        streams = self._server.streams
         try:
             with self._server.admitted(self._context, is_behind_front) as admitted:
                 self._principal, self._client_info = admitted
@@ -346,21 +387,10 @@ class _StreamHandler:
                     writing = group.create_task(self._write())
                     await self._read()
                     writing.cancel()
-        except* WaypostError as errors:
-            status = status_of(errors.exceptions[0])
-            if isinstance(errors.exceptions[0], TokenExpired):
-                self._context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
-        except* grpc.aio.InternalError:
-            is_gone = True  # A write failed, because the client has disconnected.
         finally:
             streams.end(self)
             if self._size:
                 self._client_info.hold_more(WATCHED, -self._size)
-        if is_gone:
-            # For any other result, grpcio fails to send a status and logs a traceback.
-            raise asyncio.CancelledError
-        if status is not None:
-            await self._context.abort(*status)
 
     async def _read(self) -> None:
         while True:
@@ -399,7 +429,7 @@ class _StreamHandler:
     async def _write(self) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
         while True:
-            self._check_principal()
+            self._server.check_principal(self._principal)
             self._due.clear()
             while (response := await self._take()) is not None:
                 self._server.streams.responses += 1
@@ -414,7 +444,7 @@ class _StreamHandler:
         cache = self._server.streams.cache
         async for kind, name in cooperatively(self.stream.due()):
             await cache.prepare(kind, name)
-        self._check_principal()
+        self._server.check_principal(self._principal)
         outdated = [
             service_of(name) for kind, name in self.stream.due() if cache.is_outdated(kind, name)
         ]
@@ -423,19 +453,25 @@ class _StreamHandler:
             self._due.set()
         return response
 
-    def _check_principal(self) -> None:
-        """Raise an error if the client's access has changed since the stream was opened."""
-        principal = self._principal
-        if principal is None:
-            if self._server.mode == "enforced":
-                raise Unavailable(
-                    "This registry now requires authentication. Reconnect with a token."
-                )
-            return
-        before = principal.identity.grants
-        principal.refresh()
-        if principal.identity.grants != before:
-            raise Unavailable("The grants of this client have changed. Reconnect to continue.")
+
+@contextlib.asynccontextmanager
+async def _ending_with_status(context: _Context) -> AsyncGenerator[None]:
+    """End a stream with the gRPC status for the error that its handler raises."""
+    status: tuple[grpc.StatusCode, str] | None = None
+    is_gone = False
+    try:
+        yield
+    except* WaypostError as errors:
+        status = status_of(errors.exceptions[0])
+        if isinstance(errors.exceptions[0], TokenExpired):
+            context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
+    except* grpc.aio.InternalError:
+        is_gone = True  # A write failed, because the client has disconnected.
+    if is_gone:
+        # For any other result, grpcio fails to send a status and logs a traceback.
+        raise asyncio.CancelledError
+    if status is not None:
+        await context.abort(*status)
 
 
 @contextlib.asynccontextmanager

@@ -14,6 +14,7 @@ from waypost._server.api.xds.endpoints import (
     localities_of,
     numeric,
 )
+from waypost._server.api.xds.names import version_in
 from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Record, resolvable
 
@@ -78,6 +79,22 @@ def test_most_common_weight_of_a_zone_has_no_sub_zone() -> None:
     assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
 
 
+def test_each_usable_version_has_its_own_locality() -> None:
+    records = [
+        record("a", "10.0.0.1", version="1"),
+        record("b", "10.0.0.2", version="1", health="draining"),
+        record("c", "10.0.0.3", version="2-weight-5"),
+        record("d", "10.0.0.4", version="3", health="critical"),
+    ]
+
+    received = {
+        version_in(locality.sub_zone): [each.host[-1] for each in locality.endpoints]
+        for locality in at_once(localities_of(at_once(endpoints_of(records))))
+    }
+
+    assert received == {"1": ["1", "2"], "2-weight-5": ["3"], "": ["4"]}
+
+
 def test_missing_weight_is_the_mean_and_fractions_are_scaled() -> None:
     known = [record("a", "10.0.0.1", weight=2), record("b", "10.0.0.2", weight=4)]
     unknown = record("c", "10.0.0.3")
@@ -100,6 +117,7 @@ records_of = st.lists(
         revision=st.integers(1, 99),
         weight=weights,
         zone=st.sampled_from(["", "north", "south"]),
+        version=st.sampled_from(["", "1", "2"]),
     ),
     unique_by=lambda r: r.instance.id,
     max_size=30,

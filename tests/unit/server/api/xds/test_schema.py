@@ -7,8 +7,13 @@ from importlib import import_module
 from typing import Any
 
 from envoy.config.cluster.v3 import cluster_pb2
+from envoy.config.core.v3 import address_pb2
+from envoy.service.accesslog.v3 import als_pb2
+from envoy.service.discovery.v3 import discovery_pb2
+from envoy.service.load_stats.v3 import lrs_pb2
 
 from tests.support.waiting import TIMEOUT_S
+from waypost._server.api.xds import messages
 from waypost._server.api.xds.schema import ENUMS, FIELDS, encode
 
 ROOTS = {
@@ -19,10 +24,11 @@ ROOTS = {
     "HttpConnectionManager": (
         "extensions.filters.network.http_connection_manager.v3.http_connection_manager"
     ),
+    "LoadStatsResponse": "service.load_stats.v3.lrs",
     "Router": "extensions.filters.http.router.v3.router",
     "HttpProtocolOptions": "extensions.upstreams.http.v3.http_protocol_options",
 }
-"""The modules of the messages that are sent inside an ``Any``."""
+"""The modules of the messages that are sent on their own or inside an ``Any``."""
 
 
 def declaration_of(field: Any) -> str:
@@ -66,6 +72,31 @@ def test_tables_match_envoys_definitions() -> None:
         compared.update(compare(getattr(import_module(f"envoy.{module}_pb2"), name).DESCRIPTOR))
 
     assert compared == {*FIELDS, *ENUMS}
+
+
+def test_request_tables_match_envoys_definitions() -> None:
+    pending = [
+        discovery_pb2.DiscoveryRequest.DESCRIPTOR,
+        discovery_pb2.DeltaDiscoveryRequest.DESCRIPTOR,
+        lrs_pb2.LoadStatsRequest.DESCRIPTOR,
+        als_pb2.StreamAccessLogsMessage.DESCRIPTOR,
+        address_pb2.Address.DESCRIPTOR,
+    ]
+    tables, compared = [(each.name, each) for each in pending], set[str]()
+    for name, descriptor in tables:
+        compared.add(name)
+        for number, declaration in messages.FIELDS[name].items():
+            *repeated, kind, field_name = declaration.split()
+            field = descriptor.fields_by_number[number]
+            assert (field.name, field.is_repeated) == (field_name, bool(repeated))
+            if kind in messages.FIELDS:
+                tables.append((kind, field.message_type))
+            else:
+                same_encoding = {"bytes": ("STRING", "MESSAGE"), "int32": ("INT32", "ENUM")}
+                types = same_encoding.get(kind, (kind.upper(),))
+                assert field.type in [getattr(field, f"TYPE_{each}") for each in types]
+
+    assert compared == set(messages.FIELDS)
 
 
 def test_fractions_survive_encoding() -> None:

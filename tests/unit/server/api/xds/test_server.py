@@ -280,6 +280,6 @@ async def test_disconnect_during_a_write_cancels_the_handler() -> None:
             raise grpc.aio.InternalError
 
     async with running_server() as server:
-        xds = XdsServer(server.node, server.registry, "127.0.0.1")
+        xds = XdsServer(server.node, server.features, "127.0.0.1")
         with pytest.raises(asyncio.CancelledError):
             await _StreamHandler(xds, cast("Any", DisconnectedContext()), SotwStream).run(False)

@@ -1,0 +1,75 @@
+"""Count the calls of a proxyless gRPC client from its load reports (LRS).
+
+A client reports the successes and errors of each locality, whose name contains the version. Every
+attempt counts, so a retry hides nothing, but attempts cannot be told from calls. The reports have
+no instance, latency or status, and every status other than OK is an error. They omit the calls that
+found no connected instance.
+
+See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from waypost._protocol.statuses import UNKNOWN
+from waypost._server.api.xds.messages import client_of, parse
+from waypost._server.api.xds.names import service_of, version_in, version_of
+from waypost._server.api.xds.report_reader import STEP_COST, ReportReader
+from waypost._server.api.xds.schema import encode
+from waypost.errors import Invalid
+from waypost.model import ServiceName
+from waypost.model._limits import STRING_CHARS_MAX
+
+_AGE_S_MAX: Final = 3600
+"""The longest period of a report. The node retains no older traffic."""
+_ITEM_COST: Final = 2
+"""The number of log entries that take as long to read as a cluster or a locality."""
+
+
+class LoadReports(ReportReader):
+    """The load reports of one gRPC client."""
+
+    source = "grpc"
+
+    def request(self, interval_s: float) -> bytes:
+        """Return the message that asks for the reports of all clusters."""
+        fields = {"load_reporting_interval": interval_s, "send_all_clusters": True}
+        return encode("LoadStatsResponse", fields)
+
+    def read(self, data: bytes) -> Iterator[int]:
+        """Count the calls in a ``LoadStatsRequest``."""
+        message = parse("LoadStatsRequest", data)
+        if message.node.user_agent_name == "envoy":
+            raise Invalid(
+                "Envoy's load reports would count the requests in its access logs twice. Remove "
+                "load_stats_config, and configure the access log service instead."
+            )
+        self.client, self.age_s, cost = self.client or client_of(message), 0.0, 0
+        for cluster in message.cluster_stats:
+            name = cluster.cluster_name
+            if service := service_of(name) if len(name) <= STRING_CHARS_MAX else "":
+                interval, is_pinned = cluster.load_report_interval, bool(version_of(name))
+                age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
+                self.age_s = max(self.age_s, age_s)
+                if cluster.total_dropped_requests and not is_pinned:
+                    self.tally.calls[service, "failed"] += cluster.total_dropped_requests
+                for stats in cluster.upstream_locality_stats:
+                    self._count(service, stats, is_pinned)
+                    if (cost := cost + _ITEM_COST) >= STEP_COST:
+                        yield cost
+                        cost = 0
+            if (cost := cost + _ITEM_COST) >= STEP_COST:
+                yield cost
+                cost = 0
+        yield cost
+
+    def _count(self, service: ServiceName, stats: Any, is_pinned: bool) -> None:
+        tally, sub_zone = self.tally, stats.locality.sub_zone
+        # The figures of a site cover only its own instances.
+        is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
+        counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
+        for status, count in counts.items():
+            if count and is_local:
+                tally.add(service, "", version_in(sub_zone), status, None, count, is_pinned)
+            if count and not is_pinned:
+                tally.calls[service, "failed" if status else "answered"] += count

@@ -1,0 +1,173 @@
+"""Read the streams on which Envoy and gRPC clients report their calls.
+
+The tenants share a budget for each second. A stream whose tenant has used its share is not read
+until the next second, so the client's buffer fills and the client drops the excess. The figures are
+then marked as partial. They are not scaled up, because a rollout would take one sampled failure for
+many.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from math import floor
+from typing import Final, cast
+
+import grpc.aio
+
+from waypost._protocol import wire
+from waypost._protocol.traffic import REPORT_BYTES_MAX
+from waypost._server.api.xds.access_logs import AccessLogs
+from waypost._server.api.xds.load_reports import LoadReports
+from waypost._server.api.xds.report_reader import ReportReader
+from waypost._server.catalog.permissions import may_request
+from waypost._server.features.container import Features
+from waypost._server.features.traffic.addresses import ServiceAddresses
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.registry.auth.principals import Principal
+from waypost._server.runtime.chunking import Steps, pause
+from waypost._server.tenants import SharedLimit
+from waypost.errors import Denied, Invalid, Overloaded
+from waypost.model import ServiceName
+
+REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
+    ("envoy.service.accesslog.v3.AccessLogService", "StreamAccessLogs"): AccessLogs,
+    ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats"): LoadReports,
+}
+"""The gRPC services and methods for reports, with the reader of each."""
+ENTRIES_PER_S: Final = 40_000
+"""The budget of all tenants, in log entries. It takes about a fifth of a core.
+
+One tenant's half is enough for the logs of about 4,000 requests per second.
+"""
+_MESSAGE_COST: Final = 50
+"""The number of entries that take as long to read as receiving a small message."""
+_BYTES_PER_ENTRY: Final = 1_024
+"""The number of bytes that can be decrypted, received and parsed in the time of one entry."""
+_COUNTERS_MAX: Final = 1_000
+"""The number of counters at which a stream reports early, so that reporting fits in a slice."""
+
+_Context = grpc.aio.ServicerContext[bytes, bytes]
+log = logging.getLogger("waypost.api.xds")
+
+
+class ReportBudget:
+    """The entries that each account has had read in the current second."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._second, self._spent = 0, SharedLimit(ENTRIES_PER_S)
+
+    def take(self, account: str, cost: int) -> bool:
+        """Charge an account, and return True unless it had already used its share."""
+        if (second := floor(self._clock())) != self._second:
+            self._second, self._spent = second, SharedLimit(ENTRIES_PER_S)
+        if has_room := self._spent.room(account) > 0:
+            self._spent.add(account, cost)
+        return has_room
+
+    async def renewed(self) -> None:
+        """Wait for the next second."""
+        await asyncio.sleep(self._second + 1 - self._clock())
+
+
+class ReportStream:
+    """Passes the calls that one stream reports to the node's traffic store."""
+
+    def __init__(
+        self,
+        kind: type[ReportReader],
+        features: Features,
+        budget: ReportBudget,
+        admitted: tuple[Principal | None, ClientInfo],
+        check_access: Callable[[], None],
+    ) -> None:
+        """``check_access`` raises an error once the client must authenticate again."""
+        self._reader = kind(self._addresses_of)
+        self._traffic, self._addresses, self._budget = features.traffic, features.addresses, budget
+        self._principal, self._client_info = admitted
+        self._check_access = check_access
+        self._clock = asyncio.get_running_loop().time
+        self._began_s: float | None = None
+        """The start of the period of the next report, or None while nothing has been counted."""
+        self._has_counts = asyncio.Event()
+        self._is_partial = False
+
+    async def run(self, context: _Context) -> None:
+        """Read the stream until the client closes it."""
+        await context.send_initial_metadata(())
+        # The interval never changes, because grpc-go reads only the first response.
+        if request := self._reader.request(self._traffic.shortest_s):
+            await context.write(request)
+        try:
+            async with asyncio.TaskGroup() as group:
+                reporting = group.create_task(self._report_regularly())
+                while isinstance(data := cast("object", await context.read()), bytes):
+                    await self._receive(data)
+                    del data  # An idle stream must not hold its last message.
+                reporting.cancel()
+        finally:
+            self._report()
+
+    async def _receive(self, data: bytes) -> None:
+        budget, account, size = self._budget, self._client_info.account, len(data)
+        if size > REPORT_BYTES_MAX:
+            raise Invalid(
+                f"The message has {size} bytes, but the limit is {REPORT_BYTES_MAX}. In Envoy, "
+                "lower buffer_size_bytes."
+            )
+        self._client_info.hold_more(UNFINISHED, size)
+        while not budget.take(account, _MESSAGE_COST + size // _BYTES_PER_ENTRY):
+            self._is_partial = True
+            await budget.renewed()
+        await pause()
+        self._check_access()
+        if self._traffic.is_collected:
+            for cost in self._reader.read(data):
+                self._note_counts()
+                if cost and not budget.take(account, cost):
+                    self._is_partial = True
+                    break
+                await pause()
+        self._client_info.hold_more(UNFINISHED, -size)
+
+    def _addresses_of(self, service: ServiceName) -> Steps[ServiceAddresses] | None:
+        principal = self._principal
+        if principal is None or not principal.is_limited:
+            return self._addresses.of(service)
+        is_allowed = may_request(principal.identity, wire.TRAFFIC, service)
+        return self._addresses.of(service) if is_allowed else None
+
+    def _note_counts(self) -> None:
+        size = self._reader.size
+        if size and self._began_s is None:
+            self._began_s = self._clock() - self._reader.age_s
+            self._has_counts.set()
+        if size >= _COUNTERS_MAX:
+            self._report()
+
+    async def _report_regularly(self) -> None:
+        while await self._has_counts.wait():
+            if self._began_s is not None:
+                due_s = self._began_s + self._traffic.interval_ms / 1000
+                await asyncio.sleep(due_s - self._clock())
+                await pause()
+                self._report()
+
+    def _report(self) -> None:
+        began_s, self._began_s = self._began_s, None
+        self._has_counts.clear()
+        if began_s is None:
+            return
+        principal, is_partial, self._is_partial = self._principal, self._is_partial, False
+        has_token = principal is not None and principal.has_token
+        consumer = principal.identity.name if principal and has_token else self._reader.client
+        period_ms = round((self._clock() - began_s) * 1000)
+        for report in self._reader.take_reports(consumer[:128], period_ms):
+            # Ending the stream would also lose the client's reports on other services.
+            try:
+                self._traffic.accept(principal, report, is_partial=is_partial)
+            except Denied as error:
+                self._client_info.note("denied", error.message)
+            except (Invalid, Overloaded) as error:
+                log.debug("Discarded a traffic report of %r: %s", consumer, error)
