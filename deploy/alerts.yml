@@ -79,7 +79,7 @@ groups:
         expr: max by (job, service) (waypost_traffic_calls_failing) > 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "Consumers report that their calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
+        annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
       - alert: WaypostCallsDisputed
         expr: max by (job) (waypost_problems{kind="CallsDisputed"}) > 0
         for: 30s

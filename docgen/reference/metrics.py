@@ -20,7 +20,8 @@ def page() -> Iterator[str]:
     yield (
         f"The `waypost_service_` metrics cover the {SERVICES_MAX} least healthy services, and the "
         f"`waypost_traffic_` metrics cover up to {EXPORTED_MAX:,} versions. Each node counts the "
-        "traffic of its own clients, so add up the counters of all nodes."
+        "traffic of its own clients, so add up the counters of all nodes and "
+        "[sources](../explanation/traffic.md)."
     )
     for title, group in GROUPS.items():
         yield f"## {title}"

@@ -444,7 +444,7 @@ async def check_members(
     findings = [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
     if any(each.status for each in seen):
         text = (
-            "Only the calls that Python consumers have reported to a running node were checked. "
+            "Only the calls that were reported to a running node were checked. "
             "Run 'waypost top' to see which services have reports."
         )
         findings.append(Finding("calls", "note", text))

@@ -25,6 +25,7 @@ from waypost._protocol.rollouts import (
     RolloutStatus,
     VersionFigures,
 )
+from waypost._protocol.traffic import sources_text
 from waypost.errors import UnknownRollout, WaypostError
 
 if TYPE_CHECKING:
@@ -243,7 +244,8 @@ def _render(current: RolloutStatus) -> "RenderableType":
             bar.append(f" {format_duration(-(-current.hold_left_ms // 1000) * 10**9)} left")
         )
     if current.new is not None and current.old is not None:
-        table = Table("THIS STEP", "CALLS", "ERRORS", "P50", "P90", box=None, pad_edge=False)
+        headings = "THIS STEP", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
+        table = Table(*headings, box=None, pad_edge=False)
         table.add_row(styled(current.version, ""), *_cells(current.new))
         table.add_row("old", *_cells(current.old))
         lines += ["", table]
@@ -256,7 +258,8 @@ def _render(current: RolloutStatus) -> "RenderableType":
 def _cells(figures: VersionFigures) -> list[str]:
     errors = f"{figures.errors / figures.requests:.1%}" if figures.requests else "-"
     times = ("-" if each is None else f"{each:,g} ms" for each in (figures.p50_ms, figures.p90_ms))
-    return [f"{figures.requests:,}", errors, *times]
+    sources = sources_text(figures.sources, figures.unaccounted) or "-"
+    return [f"{figures.requests:,}", errors, *times, sources]
 
 
 def _state_text(current: RolloutStatus) -> str:

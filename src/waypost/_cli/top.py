@@ -22,19 +22,27 @@ from waypost._protocol.diagnostics import (
     PastChange,
     PastChanges,
     PastSplit,
+    ServiceHealth,
     ServiceTraffic,
     TrafficFigures,
     TrafficSummary,
 )
-from waypost._protocol.traffic import ERROR_RATE_HIGH
+from waypost._protocol.traffic import ERROR_RATE_HIGH, sources_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
 _FIGURES: Final = ("REQ/S", "ERRORS", "P99")
+_DETAILS: Final = (*_FIGURES, "STATUSES", "SOURCES")
+_STATUSES_MAX: Final = 3
+"""The number of statuses in a row. The totals above the tables have all of them."""
 _CONSUMERS_MAX: Final = 8
 """The number of consumers to show, which leaves room for the instances."""
 _INSTANCES_MAX: Final = 200
 """The number of instances to render. No terminal has more lines."""
+_UNMEASURED: Final = (
+    "This service is not measured, because no consumer or provider reports its calls. Reports "
+    "take 20 s to appear."
+)
 
 
 @click.command(short_help="Show a live overview of the cluster and its services.")
@@ -43,8 +51,8 @@ _INSTANCES_MAX: Final = 200
 async def top(registry: "waypost.Registry", service: str) -> None:
     """Show a live view of the members, the least healthy services and the latest changes.
 
-    With SERVICE, show the traffic of that service by version, consumer and instance. Press Ctrl-C
-    to exit. When the output is piped, the view is printed once as JSON.
+    With SERVICE, show the traffic of that service by status, version, consumer and instance. Press
+    Ctrl-C to exit. When the output is piped, the view is printed once as JSON.
     """
     core = core_of(registry)
     request = Inspect("traffic", service) if service else Inspect("overview", limit=100)
@@ -101,17 +109,11 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
     services = [
         (
             each.service,
-            styled(
-                f"{each.pickable} of {each.instances}",
-                "red"
-                if not each.pickable
-                else "yellow"
-                if each.pickable < each.instances
-                else "green",
-            ),
-            *_cells(each.traffic),
+            styled(f"{each.pickable} of {each.instances}", _color(each)),
+            *_cells(each.traffic, with_cause=True),
+            _sources(each.traffic),
             ", ".join(f"{count} {health}" for health, count in each.by_health.items())
-            or "no instances left",
+            or "no instances",
         )
         for each in now.services
     ]
@@ -124,9 +126,16 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
             if each.message != status.unready_reason
         ),
         *([_table(("MEMBER", "ROLE", "LAG"), members)] if members else []),
-        _table(("SERVICE", "USABLE", *_FIGURES, "HEALTH"), services),
+        _table(("SERVICE", "USABLE", *_FIGURES, "SOURCES", "HEALTH"), services),
         _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),
     )
+
+
+def _color(service: ServiceHealth) -> str:
+    if service.pickable < max(1, service.instances):
+        return "yellow" if service.pickable else "red"
+    # Usable instances do not prove that calls succeed.
+    return "green" if service.traffic and not service.traffic.has_bad_calls else ""
 
 
 def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
@@ -135,32 +144,42 @@ def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
     if not traffic.is_collected:
         notes.append(styled("This node runs with --no-traffic, so it has no figures.", "yellow"))
     elif now is None:
-        notes.append(styled("No consumer has reported traffic. Reports take 20 s to appear.", ""))
+        notes.append(styled(_UNMEASURED, "yellow"))
     elif now.is_disputed:
         notes.append(styled("The consumers disagree. Compare their rows below.", "yellow"))
     if traffic.is_partial:
         notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
     if now is None:
         return Group(*notes)
+    notes.append(styled(_coverage(now), ""))
+    if now.statuses:
+        notes.append(styled(f"Statuses: {_statuses(now, len(now.statuses))}", ""))
     versions = [
-        (each.version or "(none)", *_cells(each.current))
+        (each.version or "(none)", *_details(each.current))
         for each in traffic.versions
         if each.current
     ]
     consumers = [
-        (each.consumer + (" (capped)" if each.is_capped else ""), *_cells(each.current))
+        (each.consumer + (" (capped)" if each.is_capped else ""), *_details(each.current))
         for each in sorted(traffic.consumers or (), key=lambda each: _rank(each.current))
     ]
     instances = [
-        (each.id, each.version, *_cells(each.current))
+        (each.id, each.version, *_details(each.current))
         for each in sorted(traffic.instances, key=lambda each: _rank(each.current))
     ]
+    if traffic.providers and len(now.sources) > 1:
+        # The providers may know a cause that the consumers' side does not, such as "exception".
+        versions.append(("(providers)", *_details(traffic.providers)))
     return Group(
         *notes,
-        _table(("VERSION", *_FIGURES), [("(all)", *_cells(now)), *versions]),
-        *([_table(("CONSUMER", *_FIGURES), consumers[:_CONSUMERS_MAX])] if consumers else []),
+        _table(("VERSION", *_DETAILS), [("(all)", *_details(now)), *versions]),
+        *([_table(("CONSUMER", *_DETAILS), consumers[:_CONSUMERS_MAX])] if consumers else []),
         *([f"and {len(consumers) - _CONSUMERS_MAX} more"] if consumers[_CONSUMERS_MAX:] else []),
-        _table(("INSTANCE", "VERSION", *_FIGURES), instances[:_INSTANCES_MAX]),
+        *(
+            [_table(("INSTANCE", "VERSION", *_DETAILS), instances[:_INSTANCES_MAX])]
+            if instances
+            else []
+        ),
     )
 
 
@@ -168,11 +187,36 @@ def _rank(figures: TrafficFigures) -> tuple[float, float]:
     return -figures.errors, -figures.rate
 
 
-def _cells(figures: TrafficFigures | None) -> list[str | Text]:
+def _coverage(figures: TrafficFigures) -> str:
+    sources = f"Sources: {', '.join(figures.sources)}."
+    if figures.unaccounted is None:
+        return f"{sources} No provider reports, so the calls of other consumers are missing."
+    return (
+        f"{sources} No consumer accounts for {figures.unaccounted:.0%} of the providers' requests."
+    )
+
+
+def _sources(figures: TrafficFigures | None) -> str | Text:
+    if figures is None:
+        return styled("not measured", "yellow")
+    return sources_text(figures.sources, figures.unaccounted)
+
+
+def _statuses(figures: TrafficFigures, limit: int) -> str:
+    return ", ".join(f"{name} ({count:,})" for name, count in [*figures.statuses.items()][:limit])
+
+
+def _details(figures: TrafficFigures) -> list[str | Text]:
+    return [*_cells(figures), _statuses(figures, _STATUSES_MAX), _sources(figures)]
+
+
+def _cells(figures: TrafficFigures | None, *, with_cause: bool = False) -> list[str | Text]:
     if figures is None:
         return ["-"] * len(_FIGURES)
     is_disputed = isinstance(figures, TrafficSummary) and figures.is_disputed
     errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
+    if with_cause and figures.main_error:
+        errors += f" {figures.main_error}"
     color = "red" if figures.error_rate >= ERROR_RATE_HIGH else "yellow" if is_disputed else ""
     p99: str | Text = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
     if figures.has_hangs:

@@ -6,7 +6,7 @@ import msgspec
 
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.routing import RoutingRule, Split
-from waypost._protocol.traffic import OVERDUE_S, TrafficSource
+from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
@@ -117,6 +117,11 @@ class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
     """
 
     @property
+    def main_error(self) -> str:
+        """The most frequent status of the errors, or "" if there are none."""
+        return next(iter(self.statuses), "") if self.errors else ""
+
+    @property
     def has_hangs(self) -> bool:
         """Whether attempts are overdue, although the p99 says that calls are quicker."""
         return self.overdue > 0 and (self.p99_ms or 0) < OVERDUE_S * 1000
@@ -130,7 +135,13 @@ class TrafficSummary(TrafficFigures, frozen=True, gc=False):
     is_disputed: bool
     """Whether one identity reports very different errors or latencies than the others."""
     is_partial: bool
-    """Whether the node has dropped some reported data to stay within its memory limits."""
+    """Whether the node has dropped some reported data to stay within its limits."""
+
+    @property
+    def has_bad_calls(self) -> bool:
+        """Whether calls often fail, or hang, or the figures are disputed."""
+        # The cap on a disputed report may hide real errors.
+        return self.error_rate >= ERROR_RATE_HIGH or self.has_hangs or self.is_disputed
 
 
 class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
@@ -143,7 +154,7 @@ class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
 
 
 class TrafficList(msgspec.Struct, frozen=True):
-    """The current traffic of the services for which consumers report any."""
+    """The current traffic of the services that have reports."""
 
     is_collected: bool
     """False if the node runs with ``--no-traffic``."""
@@ -186,7 +197,7 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     is_partial: bool
     """Whether the node has dropped some reported data to stay within its memory limits."""
     current: TrafficSummary | None
-    """The current traffic, or None if no consumer reports any."""
+    """The current traffic, or None if the service is not measured."""
     since_ms: int
     """The Unix time at which the node started. It knows nothing about earlier traffic."""
     start_ms: int
@@ -211,7 +222,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     by_health: dict[str, int]
     """The number of instances in each health state, with ``suspect`` as an additional state."""
     traffic: TrafficSummary | None = None
-    """The current traffic, or None if no consumer reports any."""
+    """The current traffic, or None if the service is not measured."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

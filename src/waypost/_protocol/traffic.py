@@ -8,7 +8,7 @@ The histogram has fixed logarithmic buckets, so histograms from different consum
 """
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import ceil, exp2
 from typing import Final, Literal
@@ -61,6 +61,13 @@ Every call uses this function, so it runs no Python code.
 def upper_bound_s(bucket: float) -> float:
     """Return the latency at which a bucket ends, in seconds."""
     return _FIRST_BOUND_NS / 1e9 * exp2(bucket / BUCKETS_PER_DOUBLING)
+
+
+def sources_text(sources: Iterable[TrafficSource], unaccounted: float | None) -> str:
+    """Describe the origin of figures, such as "envoy, provider, 40% unaccounted"."""
+    return ", ".join(
+        [*sources, *([] if unaccounted is None else [f"{unaccounted:.0%} unaccounted"])]
+    )
 
 
 class Counts(msgspec.Struct, array_like=True, gc=False):

@@ -3,15 +3,18 @@
 import asyncio
 import re
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
 from tests.support.browser import chromium, faults_of
-from tests.support.nodes import server_in_thread
+from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
+from waypost._protocol.tally import Tally
+from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
 
 SERVICES = {
@@ -117,7 +120,7 @@ def test_hanging_or_disputed_service_does_not_look_healthy(
 ) -> None:
     url = f"http://{waypost_registry.http_address}/"
     fine = {"rate": 9, "requests": 270, "errors": 0, "error_rate": 0, "p50_ms": 1, "p99_ms": 2}
-    figures: dict[str, object] = {}
+    figures: dict[str, object] = {"statuses": {}, "sources": ["python"], "unaccounted": None}
 
     def add_figures(route: Route) -> None:
         body = route.fetch().json()
@@ -145,6 +148,53 @@ def test_hanging_or_disputed_service_does_not_look_healthy(
                 expect(page.locator(f".tile:has(.{tone})")).to_contain_text(text)
                 expect(page.locator(".tile .good")).to_have_count(0)
         page.unroute_all(behavior="wait")
+
+
+def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None:
+    def report(traffic: Traffic) -> None:
+        tally = Tally()
+        tally.add("page", "page-1", "", "exception", None, 100)
+        tally.add("fine", "fine-1", "", "", 10**6, 100)
+        traffic.report("", *tally.take_reports("provider", "", 1))
+        tally.add("page", "page-1", "", "500", None, 25)
+        tally.add("fine", "fine-1", "", "404", 10**6, 100)
+        tally.calls["ratings", "no_instance"] += 100
+        traffic.report("", *tally.take_reports("envoy", "edge", 1))
+        # Stop the clock after the slot is complete, so that the figures never expire.
+        traffic._clock = partial(int, traffic._clock() + 18 * 10**9)
+
+    def look(url: str) -> None:
+        with chromium() as page:
+            page.set_viewport_size({"width": 1400, "height": 900})
+            page.goto(url)
+            for name, tone, text in (
+                ("page", "bad", "envoy, provider, 75% unaccounted.*mostly exception"),
+                ("ratings", "bad", "calls find no instance"),
+                ("fine", "good", "envoy, provider, 0% unaccounted"),
+                ("silent", "soft unmeasured", "not measured"),
+            ):
+                row = page.locator(".services tbody tr", has_text=name)
+                expect(row).to_contain_text(re.compile(text))
+                expect(row.locator(".dot")).to_have_class(f"dot {tone}")
+            expect(page.locator("main [data-kind=CallsFailing]")).to_contain_text("its providers")
+            assert faults_of(page) == []
+            page.goto(f"{url}#/service?service=page")
+            expect(page.locator("main")).to_contain_text(
+                re.compile("accounts for 75% .*Errors by status.*exception75.*50025")
+            )
+            assert faults_of(page) == []
+            page.goto(f"{url}#/service?service=silent")
+            expect(page.locator("main")).to_contain_text("is not measured")
+            expect(page.locator(".tile .good")).to_have_count(0)
+
+    async def run() -> None:
+        async with running_server() as server:
+            for name in ("page", "fine", "silent"):
+                await server.register(name, f"{name}-1", host="127.1.0.1")
+            report(server.features.traffic)
+            await asyncio.to_thread(look, f"http://{server.http_address}/")
+
+    asyncio.run(run())
 
 
 def test_service_page_handles_odd_names_and_stale_data(

@@ -177,6 +177,7 @@ def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
     leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
     lab.register(leader, "orders")
     lab.keep_calling(leader.address, "orders", lambda: True)
+    lab.keep_calling(leader.address, "unknown", lambda: False)
     used = re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text())
 
     poll_until(lambda: set(used) <= {name.partition("{")[0] for name in scrape(lab)})

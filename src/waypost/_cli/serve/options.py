@@ -300,7 +300,7 @@ API_OPTIONS: Final = (
     click.option(
         "--traffic/--no-traffic",
         default=True,
-        help="Collect the traffic metrics that consumers report. Rollouts need them.",
+        help="Collect the traffic metrics that consumers and providers report. Rollouts need them.",
     ),
 )
 

@@ -34,7 +34,7 @@ A problem is logged once two consecutive checks have found it, so a normal elect
 """
 STARTING_NS: Final = 3_000_000_000
 """How long a node waits before it logs problems, because its peers may still be starting too."""
-_NAMES_MAX: Final = 5
+NAMES_MAX: Final = 5
 """The maximum number of names in a message, which keeps the message on a few lines."""
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
 
@@ -122,8 +122,8 @@ def crashed(name: str, error: BaseException) -> NodeProblem:
 
 def listed(names: Sequence[str]) -> str:
     """Join the first few names for a message, and count the others."""
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(names[:_NAMES_MAX]) + more
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
 
 
 def _collect(sources: Iterable[Source]) -> list[NodeProblem]:

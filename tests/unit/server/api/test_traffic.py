@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import re
 import shutil
 import subprocess
 import sys
@@ -26,6 +27,7 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants
+from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
 from waypost.model import Instance
@@ -123,6 +125,40 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
             own = "".join(line for line in text.splitlines(True) if "waypost_traffic_" in line)
             check = [promtool, "check", "metrics"]
             await asyncio.to_thread(subprocess.run, check, input=own.encode(), check=True)
+
+
+async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
+    async with traffic_harness() as harness:
+        await harness.server.register("silent", "s-1", host="127.1.0.1")
+        tally = Tally()
+        tally.add("orders", "o-1", "1", "exception", None, 40)
+        harness.traffic.report("", *tally.take_reports("provider", "orders", 1))
+        tally.add("orders", "", "1", "unknown", None, 10)
+        tally.calls["ghost", "no_instance"] += 7
+        harness.traffic.report("", *tally.take_reports("grpc", "shop", 1))
+        await harness.close_slots()
+        await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
+
+        def text_of(screen: Any) -> str:
+            Console(file=(text := io.StringIO()), width=200).print(screen)
+            return " ".join(text.getvalue().split())
+
+        now = text_of(top._screen(msgspec.convert(await harness.get("overview"), Overview), []))
+        assert re.search("ghost 0 of 0 .* 100.0% no_instance - grpc no instances", now)
+        assert re.search("orders 1 of 1 .* exception - grpc, provider, 75% unaccounted", now)
+        assert "silent 1 of 1 - - - not measured" in now
+        assert "orders (from its providers; mostly exception; sources: grpc, provider, 75%" in now
+        for name, words in {
+            "orders": "75% of the providers' requests. Statuses: exception (30), unknown (10)",
+            "ghost": "calls of other consumers are missing. Statuses: no_instance (7)",
+            "silent": "not measured",
+        }.items():
+            traffic = msgspec.convert(await harness.get(f"traffic/{name}"), ServiceTraffic)
+            assert words in text_of(top._traffic_screen(name, traffic))
+
+        await enforce(harness.server, {"shop": Grants(resolve=("orders",))})
+        listed = (await harness.get("overview", 200, token_for("shop")))["services"]
+        assert [each["service"] for each in listed] == ["orders"]
 
 
 async def test_client_reports_at_node_pace_and_only_after_calls() -> None:

@@ -13,6 +13,7 @@ from typing import Final, Literal
 from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.traffic import sources_text
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.agents import AgentSurvey
@@ -21,7 +22,7 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.consumers import is_drained
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.problems import Shows, listed
+from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
 from waypost.model import Record, Revision, ServiceName, is_pickable, is_resolvable
@@ -162,16 +163,19 @@ class Monitor:
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         def describe(found: dict[ServiceName, str]) -> str:
-            names = [
-                f"{service} (from {identity or ANYONE})" if with_private else service
-                for service, identity in found.items()
-                if shows(service)
-            ]
+            names: list[str] = []
+            for service in filter(shows, found):
+                notes = [f"from {found[service] or ANYONE}"] if with_private else []
+                # Only the first names are printed, and a summary takes time.
+                if len(names) < NAMES_MAX and (now := self._traffic.store.summary(service)):
+                    notes += [f"mostly {now.main_error}"] if now.main_error else []
+                    notes.append(f"sources: {sources_text(now.sources, now.unaccounted)}")
+                names.append(f"{service} ({'; '.join(notes)})" if notes else service)
             return listed(names)
 
         if failing := describe(self._traffic.call_health.failing):
             message = (
-                f"Consumers report that their calls to {failing} fail. Run 'waypost top NAME' and "
+                f"The calls to {failing} fail. Run 'waypost top NAME' and "
                 "'waypost history NAME' to see why."
             )
             yield NodeProblem("CallsFailing", "error", message)

@@ -36,6 +36,7 @@ from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import (
+    called_but_unknown,
     consumer_traffic,
     service_traffic,
     traffic_list,
@@ -153,6 +154,13 @@ class Diagnostics:
         """
         reports = await self._reports.gather("state")
         missing = {each for report in reports for each in report.missing}
+        catalog = self._registry.visible().catalog
+
+        def is_unlisted(each: str) -> bool:
+            is_wanted = name.lower() in each and catalog.shows(each)
+            return is_wanted and each not in missing and catalog.service_revision(each) is None
+
+        missing.update(await called_but_unknown(self._traffic, is_unlisted) if limit else ())
         services = await self.worst_first(missing, name, query, order) if limit else []
         down = sum(not each.pickable for each in services)
         degraded = sum(0 < each.pickable < each.instances for each in services)
@@ -166,11 +174,10 @@ class Diagnostics:
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
         listed = services[offset : offset + limit]
         failures = await self._first_failures(listed)
-        routing = self._registry.visible().catalog.routing
         splits = {
             each.service: split_of(each.service, rule)
             async for each in cooperatively(listed)
-            if (rule := routing(each.service))
+            if (rule := catalog.routing(each.service))
         }
         without_reports = sum(each.traffic is None for each in services)
         is_reported = without_reports < len(services)

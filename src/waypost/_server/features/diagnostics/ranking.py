@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from waypost._protocol.diagnostics import ServiceHealth
-from waypost._protocol.traffic import ERROR_RATE_HIGH
 
 ERROR_RATE_SEVERE: Final = 0.05
 """The share of failed or overdue attempts from which the console shows a service in red."""
@@ -12,11 +11,7 @@ ERROR_RATE_SEVERE: Final = 0.05
 
 def has_bad_calls(service: ServiceHealth) -> bool:
     """Return True if the calls to a service often fail, or hang, or if its figures are disputed."""
-    traffic = service.traffic
-    return traffic is not None and (
-        # The cap on a disputed report may hide real errors.
-        traffic.error_rate >= ERROR_RATE_HIGH or traffic.has_hangs or traffic.is_disputed
-    )
+    return service.traffic is not None and service.traffic.has_bad_calls
 
 
 def _is_severe(service: ServiceHealth) -> bool:

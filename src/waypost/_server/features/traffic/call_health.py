@@ -1,4 +1,4 @@
-"""Finds the services whose calls fail, from the calls that consumers report.
+"""Finds the services whose calls fail, from the calls that consumers and providers report.
 
 The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity
 votes, whatever its volume. A service is *failing* if the calls of any identity fail.
@@ -10,14 +10,18 @@ alert does less harm than a hidden outage.
 
 A vote rests on the identity's latest calls, however old they are, and lasts until its next report
 is overdue. A quiet service is therefore judged like a busy one, only later.
+
+A provider sees attempts, and cannot know whether a retry has succeeded. Its errors therefore count
+only as far as no consumer reports them, which covers the callers that send no reports.
 """
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from waypost._protocol.traffic import REPORT_S, CallCounts
-from waypost._server.features.traffic.store import ROWS_MAX
+from waypost._server.features.traffic.store import ROWS_MAX, Unreported
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model import ServiceName
@@ -41,6 +45,8 @@ FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
 _DEFENDERS_MIN: Final = 2
 """The number of tenants that outvote another, so that no single one can hide an outage."""
+PROVIDERS: Final = "its providers"
+"""The name that takes the place of an identity if only the providers report the failures."""
 LISTED_MAX: Final = 500
 """The maximum number of failing services, and of disputed ones. Each is a series of a metric."""
 
@@ -114,7 +120,12 @@ class CallHealth:
             vote = self._votes.setdefault(service, {})[identity] = _Vote()
         vote.add(counts, now_s)
 
-    def judge(self, now_s: float, exists: Callable[[ServiceName], bool]) -> Steps[None]:
+    def judge(
+        self,
+        now_s: float,
+        exists: Callable[[ServiceName], bool],
+        unreported: Mapping[ServiceName, Unreported] = {},
+    ) -> Steps[None]:
         """Update ``failing`` and ``disputed``, and forget the identities that no longer call."""
         failing, disputed = list[_Finding](), list[_Finding]()
         for service, votes in list(self._votes.items()):
@@ -141,7 +152,14 @@ class CallHealth:
             elif not votes:
                 del self._votes[service]
                 self._known.discard(service)
-        self.failing, self.disputed = _first(failing), _first(disputed)
+        accused, ranks = {each.service for each in failing}, Counter[str]()
+        for service, (owner, errors, served) in unreported.items():
+            if service not in accused and round(errors) >= max(FAILED_MIN, FAILED_SHARE * served):
+                ranks[tenant_of(owner)] += 1
+                failing.append(_Finding(ranks[tenant_of(owner)], service, PROVIDERS))
+            yield
+        self.failing = _first(failing)
+        self.disputed = _first([each for each in disputed if each.service not in self.failing])
 
 
 def _first(findings: list[_Finding]) -> dict[ServiceName, str]:

@@ -116,7 +116,7 @@ class Traffic:
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` up to date."""
-        return self.call_health.judge(self._now_s(), exists)
+        return self.call_health.judge(self._now_s(), exists, self.store.unreported)
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s
@@ -243,9 +243,10 @@ class Traffic:
             for callback in self.on_counts:
                 callback(reporter.identity, name, by_version, reporter.source)
             size += 2 * len(by_version)
-        for name, calls in report.calls.items():
+        # A provider cannot know how a call has ended for its consumer.
+        for name, calls in report.calls.items() if reporter.source != "provider" else ():
             self.call_health.add(reporter.identity, name, calls, ended_s)
-            if calls.no_instance and reporter.source != "provider":
+            if calls.no_instance:
                 self.store.add_unrouted(reporter, name, calls.no_instance, period)
                 size += 2
         size += len(report.calls)

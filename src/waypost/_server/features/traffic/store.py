@@ -39,7 +39,7 @@ WINDOW_SLOTS: Final = 3
 SPARKLINE_SLOTS: Final = 30
 """The length of the series in a summary, which is five minutes."""
 SERIES_MAX: Final = 10_000
-"""The maximum number of series, which take 6 KB each. A service has one, plus one per version."""
+"""The maximum number of series, of about 7 KB. A service has one, plus one per version."""
 VERSIONS_MAX: Final = 16
 """The maximum number of versions per service, which allows a deployment every four minutes."""
 ROWS_MAX: Final = 20_000
@@ -51,6 +51,8 @@ CONSUMERS_MAX: Final = 1_000
 """The maximum number of consumers of a service per slot, which keeps a response small."""
 NO_VERSION: Final = "\0"
 """The key that takes the place of a version for the calls that found no instance."""
+_OTHER_VERSIONS: Final = "\1"
+"""The key of all versions that have no series, which bounds the work of merging a slot."""
 _FIELDS: Final = 4
 _NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
 _K = TypeVar("_K")
@@ -170,6 +172,15 @@ class Reporter(NamedTuple):
     source: TrafficSource = "python"
 
 
+class Unreported(NamedTuple):
+    """The errors of a service that only its providers report."""
+
+    owner: str
+    errors: float
+    served: float
+    """All requests of the providers, whether or not a consumer accounts for them."""
+
+
 class TrafficStore:
     """The traffic of all services. Times are in seconds, on a clock that never jumps."""
 
@@ -179,6 +190,8 @@ class TrafficStore:
         """The slot that follows the last one that can be read."""
         self.dropped_at = -SLOTS
         """The latest slot in which a series was evicted, or a series or a report was refused."""
+        self.unreported: dict[ServiceName, Unreported] = {}
+        """The services whose providers have errors in the window that no consumer reports."""
         self._first_open = self.end
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
         self._shares = CacheShares[ServiceName](SERIES_MAX)
@@ -199,10 +212,15 @@ class TrafficStore:
         service = self._service(name, reporter.identity, latest)
         if service is None:
             return
+        stored: dict[str, Counts] = {}
         for version, counts in by_version.items():
             is_total = version == NO_VERSION
             series = service.total if is_total else self._version(service, version, latest)
-            if series and reporter.is_own and reporter.source != "provider":
+            if series is None:
+                stored.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
+                continue
+            stored[version] = counts
+            if reporter.is_own and reporter.source != "provider":
                 series.counter(reporter.source).add_counts(counts, reporter.source)
         for number in range(max(floor(began_s / SLOT_S), self._first_open), latest + 1):
             from_s, to_s = max(began_s, number * SLOT_S), min(ended_s, (number + 1) * SLOT_S)
@@ -211,9 +229,9 @@ class TrafficStore:
             share, opened = (to_s - from_s) / (ended_s - began_s), self._open[number]
             slot = opened.services.get(name) or opened.services.setdefault(name, ServiceSlot(to_s))
             slot.began_s = min(slot.began_s, from_s)
-            slot.is_partial |= not by_version.keys() <= {NO_VERSION, *service.versions}
+            slot.is_partial |= _OTHER_VERSIONS in stored
             add = _add_served if reporter.source == "provider" else _add_totals
-            add(opened, slot, reporter, by_version, share)
+            add(opened, slot, reporter, stored, share)
             if not (slot.reported or slot.served):  # There may be no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
             if rows:  # Dividing the instances among the slots would double the cost of a report.
@@ -300,11 +318,15 @@ class TrafficStore:
                 if (service := self.services.get(name)) is not None:
                     yield from _close(service, number, slot)
         before, self.end = self.end, end
+        unreported: dict[ServiceName, Unreported] = {}
         for name in list(self.services):
             if (service := self.services.get(name)) is not None:
                 _count_excess(service, before, end)
                 self._expire(name, service)
+                if (found := _unreported(service)) is not None:
+                    unreported[name] = found
             yield
+        self.unreported = unreported
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
         if service.total.last < self.end - SLOTS:
@@ -372,6 +394,16 @@ def _merged(slots: list[ServiceSlot]) -> dict[str, Sums]:
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
     return {each: merge(called.get(each), served.get(each)) for each in called | served}
+
+
+def _unreported(service: StoredService) -> Unreported | None:
+    slots = service.recent.values()
+    if not any(sums.errors for slot in slots for sums in slot.served.values()):
+        return None
+    called = _by_version(slot.versions for slot in slots)
+    served = _by_version(slot.served for slot in slots)
+    total = total_of(excess(called.get(each) or Sums(), sums) for each, sums in served.items())
+    return Unreported(service.owner, total.errors, total.served)
 
 
 def _count_excess(service: StoredService, before: int, end: int) -> None:

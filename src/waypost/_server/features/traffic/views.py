@@ -30,12 +30,15 @@ from waypost._server.features.traffic.store import (
 from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.tenants import in_turns
 from waypost.model import ServiceName
 
 EXPORTED_MAX: Final = 1_000
 """The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
 _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 """The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
+UNKNOWN_LISTED_MAX: Final = 10
+"""The number of called but unknown services in the overview, which must not hide the real ones."""
 _K = TypeVar("_K", str, tuple[str, str])
 
 
@@ -46,6 +49,15 @@ async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> Traffi
         if shows(name) and (summary := store.summary(name)) is not None:
             services[name] = summary
     return TrafficList(traffic.is_collected, _has_dropped(traffic), services)
+
+
+async def called_but_unknown(traffic: Traffic, accepts: Callable[[str], bool]) -> list[ServiceName]:
+    """Return some names whose calls have found no instance, from every tenant in turn."""
+    store, found = traffic.store, list[tuple[ServiceName, str]]()
+    async for name, service in cooperatively(list(store.services.items())):
+        if any(NO_VERSION in slot.versions for slot in service.recent.values()) and accepts(name):
+            found.append((name, service.owner))
+    return [name for name, _ in in_turns(found, lambda each: each[1])[:UNKNOWN_LISTED_MAX]]
 
 
 def _has_dropped(traffic: Traffic) -> bool:

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -30,7 +31,9 @@ from waypost._protocol.traffic import (
     TrafficSource,
 )
 from waypost._server.features.traffic import views
+from waypost._server.features.traffic.call_health import PROVIDERS
 from waypost._server.features.traffic.sums import STATUSES_MAX
+from waypost._server.runtime.chunking import at_once
 
 
 def failing(requests: int, **statuses: int) -> Counts:
@@ -131,6 +134,21 @@ async def test_counters_of_all_sources_add_up_to_each_call_once() -> None:
     assert await samples_of(harness, "statuses_total", "status") == pytest.approx({"503": 4_800})
 
 
+async def test_node_that_only_hears_of_a_provider_does_not_count_its_requests() -> None:
+    harness = TrafficHarness()
+    rows = {"orders": [InstanceCounts("i-1", "1", counts(300))]}
+    relayed = [("peer", 0.0, TrafficReport("", 5_000, rows, source="provider"))]
+    await harness.wait(5)
+    send(harness, "provider", counts(100))
+    send(harness, "python", counts(200))
+    await harness.traffic._take_relayed(msgspec.msgpack.encode((0.0, relayed)))
+    await harness.wait(120)
+
+    # This node has received a quarter of the providers' requests, of which 200 are unaccounted.
+    requests = await samples_of(harness, "requests_total", "source")
+    assert requests == pytest.approx({"python": 200, "provider": 50})
+
+
 @pytest.mark.parametrize("service", ["orders", "unknown"])
 async def test_calls_without_an_instance_are_errors(service: str) -> None:
     harness = TrafficHarness()
@@ -143,6 +161,37 @@ async def test_calls_without_an_instance_are_errors(service: str) -> None:
     assert (traffic.versions, traffic.is_partial) == ([], False)
     assert [(row.consumer, row.current.errors) for row in traffic.consumers or ()] == [("shop", 7)]
     assert await samples_of(harness, "no_instance_total", "service") == {service: 7}
+
+
+@pytest.mark.parametrize(
+    ("called", "errors", "is_failing"),
+    [(counts(10), 200, True), (counts(10), 50, False), (counts(500, 200), 200, False)],
+    ids=["unreported callers", "few errors", "retried by a reporting consumer"],
+)
+async def test_errors_that_only_providers_report_make_a_service_failing(
+    called: Counts, errors: int, is_failing: bool
+) -> None:
+    harness = TrafficHarness()
+
+    async def failing_after(served: Counts) -> dict[str, str]:
+        await steady({"python": called, "provider": served}, harness)
+        at_once(harness.traffic.judge_calls(lambda _: True))
+        return harness.traffic.call_health.failing
+
+    assert await failing_after(counts(500, errors)) == ({"orders": PROVIDERS} if is_failing else {})
+    assert await failing_after(counts(500)) == {}
+
+
+async def test_invented_names_leave_room_for_those_of_another_tenant() -> None:
+    harness = TrafficHarness()
+    await harness.wait(5)
+    for identity, names in ("liar", [f"s-{n}" for n in range(50)]), ("shop", ["ratings"]):
+        calls = dict.fromkeys(names, CallCounts(0, 1, 1))
+        harness.traffic.report(identity, TrafficReport(identity, 5_000, {}, calls))
+    await harness.wait(20)
+
+    listed = await views.called_but_unknown(harness.traffic, lambda _: True)
+    assert ("ratings" in listed, len(listed)) == (True, views.UNKNOWN_LISTED_MAX)
 
 
 async def test_statuses_are_bounded_and_client_errors_displace_no_failure() -> None:
@@ -224,6 +273,14 @@ def test_call_that_both_sides_report_counts_once_toward_a_step() -> None:
     assert figures is not None
     assert (figures.requests, figures.unaccounted) == (40, 0)
     assert figures.sources == ("python", "provider")
+
+
+@pytest.mark.parametrize("new", [FAILING, SLOW], ids=["failing", "slow"])
+def test_probes_do_not_hide_a_fault(new: Version) -> None:
+    run = run_with(new, ["provider"])
+    run = Run(run.rng, [*run.consumers, ("provider:", fixed(quick(10), quick(10)))])
+
+    assert run.until(60).rollout.state == "rolled_back"
 
 
 def test_probes_do_not_pass_the_first_step() -> None:

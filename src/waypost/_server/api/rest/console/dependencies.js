@@ -14,7 +14,7 @@ import {
   trafficTone,
 } from "./figures.js";
 import { drawGraph } from "./graph.js";
-import { card, field, paged, serviceLink, table, toneOf } from "./parts.js";
+import { card, field, paged, serviceLink, serviceTone, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
 
 const DRAWN_MAX = 48; // With more edges, a reader can no longer follow a single one.
@@ -124,7 +124,7 @@ function drawing(dependencies, health, focus) {
     return {
       name,
       note: isService ? noteOf(own) : t("consumer only", "仅发起调用"),
-      tone: isService ? toneOf(own) : "soft",
+      tone: isService ? serviceTone(own) : "soft",
       href: link(isService && name === focus ? "service" : "dependencies", { service: name }),
       isFocus: name === focus,
     };

@@ -1,4 +1,4 @@
-// Formats and rates the traffic figures that consumers report.
+// Formats and rates the traffic figures that consumers and providers report.
 
 import { h } from "./dom.js";
 import { t } from "./words.js";
@@ -28,6 +28,34 @@ export const overdueText = ({ overdue }) => t(`${overdue} overdue`, `${overdue} 
 export const hangText = ({ overdue }) =>
   t(`Calls hang: ${overdue} had no response after 5 seconds.`, `调用挂起：${overdue} 次尝试在 5 秒后仍无响应。`);
 
+const unaccountedText = (share) => `${Math.round(share * 100)}%`;
+export const sourcesText = ({ sources, unaccounted }) =>
+  sources.join(", ") +
+  (unaccounted === null ? "" : t(`, ${unaccountedText(unaccounted)} unaccounted`, `，${unaccountedText(unaccounted)} 无消费者上报`));
+
+/** Explains which calls the figures cover. */
+export const coverageText = ({ sources, unaccounted }) =>
+  t(`Sources: ${sources.join(", ")}. `, `数据来源：${sources.join("、")}。`) +
+  (unaccounted === null
+    ? t("No provider reports, so the calls of other consumers are missing.", "提供者没有上报，因此不含其他消费者的调用。")
+    : t(
+        `No consumer accounts for ${unaccountedText(unaccounted)} of the providers' requests.`,
+        `提供者处理的请求中有 ${unaccountedText(unaccounted)} 没有消费者上报。`,
+      ));
+
+/** Returns the statuses with their counts, the most frequent first. JavaScript would sort "503" by its number. */
+export const statusesOf = ({ statuses }) =>
+  Object.entries(statuses).sort(([a, x], [b, y]) => isClientError(a) - isClientError(b) || y - x);
+
+// The rule matches _protocol/statuses.py.
+export const isClientError = (status) =>
+  !/^(5\d\d|429|[a-z_]+|DATA_LOSS|DEADLINE_EXCEEDED|INTERNAL|RESOURCE_EXHAUSTED|UNAVAILABLE|UNKNOWN)$/.test(status);
+
+export const statusesText = (figures) =>
+  statusesOf(figures)
+    .map(([status, count]) => `${status} (${count})`)
+    .join(", ");
+
 /** The overview can be sorted, and on a phone it omits the rate to make room for the names. */
 export const figureHeadings = (isOverview = false) =>
   [
@@ -42,9 +70,10 @@ export function figureCells(figures) {
   if (!figures) return [none(), none(), none()];
   const { rate, error_rate, p99_ms, errors, requests } = figures;
   const p99 = p99_ms === null ? none() : latencyText(p99_ms);
-  const title = t(`${errors} of ${requests} attempts`, `${requests} 次尝试中 ${errors} 次失败`);
+  const counts = t(`${errors} of ${requests} attempts`, `${requests} 次尝试中 ${errors} 次失败`);
+  const title = [counts, statusesText(figures)].filter(Boolean).join("\n");
   return [
-    rateText(rate),
+    h("span", { title: coverageText(figures) }, rateText(rate)),
     requests ? h(`span.${errorTone(figures) || (error_rate ? "" : "soft")}`, { title }, percentText(error_rate)) : none(),
     [p99, hangTone(figures) && h(`small.${hangTone(figures)}`, { title: hangText(figures) }, overdueText(figures))],
   ];

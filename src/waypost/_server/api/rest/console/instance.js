@@ -2,9 +2,10 @@
 
 import { get, inPath, may, place, send } from "./api.js";
 import { h } from "./dom.js";
+import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, serviceLink, stateOf, table } from "./parts.js";
-import { trafficTiles } from "./traffic.js";
+import { statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
 // The start of an instance's reason while it is in maintenance (see _protocol/overrides.py).
@@ -39,6 +40,8 @@ export async function show({ service, id, before }) {
     h("p", badge(stateOf(instance)), instance.why),
     may.change(service) && h("div.row", actions(instance, `api/v1/${path}`)),
     h("div.tiles", trafficTiles(figures)),
+    figures && h("small", coverageText(figures)),
+    statusCard({ current: figures }),
     h(
       "div.columns",
       h(

@@ -3,7 +3,7 @@
 import { get, link, session } from "./api.js";
 import { writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
-import { figureCells, figureHeadings, sparkline } from "./figures.js";
+import { coverageText, errorTone, figureCells, figureHeadings, sourcesText, sparkline, statusesOf } from "./figures.js";
 import { changeTable, eventsOf } from "./history.js";
 import {
   badge,
@@ -15,6 +15,7 @@ import {
   PAGE_SIZE,
   pager,
   problemList,
+  serviceTone,
   table,
   tile,
   toneOf,
@@ -38,6 +39,7 @@ export async function show(place) {
     { text: t("Health", "健康状态"), kind: "number", order: "" },
     ...figureHeadings(true),
     { text: t("Req/s, last 5 min", "最近 5 分钟请求量"), kind: "optional.narrow.trend" },
+    { text: t("Sources", "数据来源"), kind: "optional.sources" },
     { text: t("Notes", "备注"), kind: "optional.notes" },
   ];
   return [
@@ -95,15 +97,14 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
     t("with some unusable instances", "有实例不可用"),
     degraded ? "warn" : "good",
   ),
-  with_bad_calls !== null &&
-    tile(
-      t("Services with bad calls", "调用异常的服务"),
-      with_bad_calls,
-      without_reports
-        ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)
-        : t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
-      with_bad_calls ? "warn" : without_reports ? "" : "good",
-    ),
+  tile(
+    t("Services with bad calls", "调用异常的服务"),
+    with_bad_calls ?? "–",
+    without_reports
+      ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)
+      : t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
+    with_bad_calls ? "warn" : without_reports || !matching ? "" : "good",
+  ),
 ];
 
 function serviceRow(health, { failures, splits, is_traffic_collected }) {
@@ -112,7 +113,7 @@ function serviceRow(health, { failures, splits, is_traffic_collected }) {
   const noFigures = is_traffic_collected ? t("no reports", "没有上报") : t("off (--no-traffic)", "已关闭（--no-traffic）");
   const countTone = toneOf({ ...health, traffic: null });
   return [
-    [h(`span.dot.${toneOf(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
+    [h(`span.dot.${serviceTone(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
     h(
       `span.${countTone === "good" ? "" : countTone}`,
       { title: t("usable instances / all instances", "可用实例 / 全部实例") },
@@ -120,8 +121,15 @@ function serviceRow(health, { failures, splits, is_traffic_collected }) {
     ),
     ...figureCells(traffic),
     traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
-    [own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
+    traffic ? h("span.soft", { title: coverageText(traffic) }, sourcesText(traffic)) : h("span.soft", t("not measured", "未测量")),
+    [errorNote(traffic), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
+}
+
+function errorNote(traffic) {
+  const [status] = (traffic && errorTone(traffic) && statusesOf(traffic)[0]) || [];
+  if (status === "no_instance") return h(`span.${errorTone(traffic)}`, t("calls find no instance ", "调用找不到实例 "));
+  return status && h(`span.${errorTone(traffic)}`, t(`mostly ${status} `, `主要是 ${status} `));
 }
 
 function splitNote(split) {
@@ -133,7 +141,7 @@ function splitNote(split) {
 }
 
 function instanceNote({ service, instances, by_health, traffic }, failure) {
-  if (!instances) return t("no instances left", "已没有任何实例");
+  if (!instances) return !traffic?.statuses.no_instance && t("no instances left", "已没有任何实例");
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
   const reason = failure && (failure.output || failure.why);
   return h(

@@ -15,6 +15,8 @@ export function toneOf({ pickable, by_health: counts, traffic }) {
   const hasFault = counts.critical || counts.suspect || counts.warning;
   return !pickable ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
+/** Like `toneOf`, but only reported calls can make a service green. */
+export const serviceTone = (health) => (toneOf(health) === "good" && !health.traffic ? "soft.unmeasured" : toneOf(health));
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
 export const serviceLink = (service) => h("a", { href: link("service", { service }) }, service);
 export const instanceLink = ({ service, id }) => h("a", { href: link("instance", { service, id }) }, id);

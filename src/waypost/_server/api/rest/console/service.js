@@ -7,7 +7,7 @@ import { pageOfChanges } from "./history.js";
 import { addressOf, badge, card, conditions, field, filters, instanceLink, paged, stateOf, table, tile, toneOf } from "./parts.js";
 import { spillOverCard } from "./site.js";
 import { rolloutCard, splitCard } from "./split.js";
-import { caveats, charts, consumerCard, rangeChoice, trafficTiles } from "./traffic.js";
+import { caveats, charts, consumerCard, rangeChoice, statusCard, trafficTiles } from "./traffic.js";
 import { stateWord, t } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
@@ -46,6 +46,7 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
     ),
     h("div.tiles", healthTile(now.instances, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
+    statusCard(traffic),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
@@ -65,7 +66,8 @@ function healthTile(instances, traffic) {
     t("Usable instances", "可用实例"),
     `${pickable} / ${instances.length}`,
     note.join(", "),
-    tone === "good" && trafficTone(traffic) ? "" : tone, // A failing service must not look green.
+    // A service must not look green if its calls fail or are not measured.
+    tone === "good" && (!traffic || trafficTone(traffic)) ? "" : tone,
   );
 }
 

@@ -1,7 +1,7 @@
 // The cards of a service's versions, its split and its rollout, with their controls.
 
 import { get, inPath, may, send } from "./api.js";
-import { figureCells, figureHeadings, latencyText, percentText } from "./figures.js";
+import { figureCells, figureHeadings, latencyText, percentText, sourcesText } from "./figures.js";
 import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
 import { durationText, t } from "./words.js";
@@ -161,15 +161,16 @@ function step({ state, step: current, hold_ms, hold_left_ms = hold_ms }, share, 
 }
 
 function comparison({ version, baseline, new: fresh, old }) {
-  const row = (name, { requests, errors, p50_ms, p90_ms }) => [
+  const row = (name, { requests, errors, p50_ms, p90_ms, ...origin }) => [
     name,
     requests,
     requests ? percentText(errors / requests) : "–",
     ...[p50_ms, p90_ms].map((ms) => (ms === null ? "–" : latencyText(ms))),
+    h("span.soft", sourcesText(origin)),
   ];
   const numbers = [t("Calls", "调用数"), t("Errors", "错误率"), "p50", "p90"].map((text) => ({ text, kind: "number" }));
   return table(
-    [t("During this step", "本步骤期间"), ...numbers],
+    [t("During this step", "本步骤期间"), ...numbers, { text: t("Sources", "数据来源"), kind: "optional" }],
     [
       row(`${Object.keys(baseline).map(versionText).join(", ")} ${t("(old)", "（旧）")}`, old),
       row(`${version} ${t("(new)", "（新）")}`, fresh),

@@ -4,15 +4,19 @@ import { link } from "./api.js";
 import { chart, loadCharts } from "./chart.js";
 import { h } from "./dom.js";
 import {
+  coverageText,
   errorTone,
   figureCells,
   figureHeadings,
   hangText,
   hangTone,
+  isClientError,
   latencyText,
   overdueText,
   percentText,
   rateText,
+  statusesOf,
+  statusesText,
 } from "./figures.js";
 import { card, choice, paged, table, tile } from "./parts.js";
 import { splitText, versionText } from "./split.js";
@@ -49,18 +53,19 @@ export function trafficTiles(current) {
 }
 
 /** Returns the reasons why the figures are missing or may be wrong. */
-export function caveats({ is_collected, is_partial, current, versions, consumers }) {
+export function caveats({ is_collected, is_partial, current, consumers }) {
   if (!is_collected)
     return h("p.verdict", t("This node runs with --no-traffic, so it has no traffic figures.", "此节点以 --no-traffic 运行，没有流量数据。"));
   return [
-    !versions.length &&
+    !current &&
       h(
         "p.verdict",
         t(
-          "No consumer has reported calls to this service in the last hour. Only Waypost's Python client sends reports.",
-          "最近一小时没有消费者上报对此服务的调用。只有 Waypost 的 Python 客户端会上报。",
+          "This service is not measured now, so its calls may be failing. Reports come from Python consumers, the server hooks, Envoy, gRPC clients and 'waypost report'.",
+          "此服务目前未被测量，其调用可能正在失败。上报来自 Python 消费者、服务端钩子、Envoy、gRPC 客户端和 waypost report。",
         ),
       ),
+    current && h("small", coverageText(current)),
     current && hangTone(current) && h(`p.verdict.${hangTone(current)}`, hangText(current)),
     current?.is_disputed &&
       h(
@@ -69,7 +74,7 @@ export function caveats({ is_collected, is_partial, current, versions, consumers
         consumers?.length > 0 && t("Compare the consumers below.", "请在下方对比各消费者。"),
       ),
     is_partial &&
-      h("p.verdict.warn", t("The figures are incomplete, because the node has reached a memory limit.", "节点已达到内存上限，数据不完整。")),
+      h("p.verdict.warn", t("The figures are incomplete, because the node has reached a limit.", "节点已达到上限，数据不完整。")),
   ];
 }
 
@@ -142,7 +147,38 @@ export function consumerCard({ consumers }) {
       h("a", { href: link("dependencies", { service: consumer }) }, consumer),
       is_capped && h("small.warn", t("contradicted by others, so it barely counts", "与其他上报矛盾，几乎不计入")),
     ],
+    current.sources.join(", "),
     ...figureCells(current),
   ];
-  return card(t("Consumers", "消费者"), table([t("Consumer", "消费者"), ...figureHeadings()], listed.map(row)), pager);
+  const headings = [t("Consumer", "消费者"), { text: t("Sources", "数据来源"), kind: "optional" }, ...figureHeadings()];
+  return card(t("Consumers", "消费者"), table(headings, listed.map(row)), pager);
+}
+
+const meaningOf = (status) =>
+  ({
+    no_instance: t("The call found no instance.", "调用没有找到实例。"),
+    connect: t("The consumer could not connect.", "消费者无法建立连接。"),
+    reset: t("The connection broke.", "连接中断。"),
+    timeout: t("The response did not arrive in time.", "响应超时。"),
+    canceled: t("The caller stopped waiting.", "调用方停止了等待。"),
+    exception: t("The code raised an exception.", "代码抛出了异常。"),
+    unknown: t("The source does not say why.", "数据来源未说明原因。"),
+  })[status] ?? (isClientError(status) ? t("A client error, which is no failure.", "客户端错误，不计为失败。") : "");
+
+/** Returns the card that says why calls fail, or null if all succeed. */
+export function statusCard({ current, providers }) {
+  if (!current || !statusesOf(current).length) return null;
+  const row = ([status, count]) => [
+    h(`span.${isClientError(status) ? "soft" : errorTone(current)}`, status),
+    count,
+    percentText(count / (current.requests || count)),
+    h("span.soft", meaningOf(status)),
+  ];
+  const numbers = [t("Attempts", "次数"), t("Share", "占比")].map((text) => ({ text, kind: "number" }));
+  const own = providers && current.sources.length > 1 && statusesText(providers);
+  return card(
+    t("Errors by status", "按状态统计的错误"),
+    table([t("Status", "状态"), ...numbers, { text: t("Meaning", "含义"), kind: "optional" }], statusesOf(current).map(row)),
+    own && h("small", t(`The providers themselves report: ${own}`, `提供者自己上报的是：${own}`)),
+  );
 }
