@@ -58,16 +58,17 @@ class Sums:
         if counts.errors or counts.client_errors:
             self.errors += counts.errors * share
             self.client_errors += counts.client_errors * share
-            self._add_statuses(counts.statuses, share)
+            self.add_statuses(counts.statuses, share)
 
     def add(self, other: "Sums", factor: float = 1) -> None:
         """Add a multiple of other sums."""
-        self._add_counters(other, factor)
+        self.add_counters(other, factor)
         for bucket, count in enumerate(other.latency):
             if count:
                 self.latency[bucket] += count * factor
 
-    def _add_counters(self, other: "Sums", factor: float) -> None:
+    def add_counters(self, other: "Sums", factor: float) -> None:
+        """Add a multiple of other sums, without their histogram."""
         self.requests += other.requests * factor
         self.errors += other.errors * factor
         self.client_errors += other.client_errors * factor
@@ -75,9 +76,10 @@ class Sums:
         self.served += other.served * factor
         self.unaccounted += other.unaccounted * factor
         self.source_bits |= other.source_bits
-        self._add_statuses(other.statuses, factor)
+        self.add_statuses(other.statuses, factor)
 
-    def _add_statuses(self, added: Mapping[str, float], factor: float) -> None:
+    def add_statuses(self, added: Mapping[str, float], factor: float) -> None:
+        """Add a multiple of some statuses, as far as there is room for them."""
         statuses = self.statuses
         for status, count in added.items():
             is_failure = status in _FAILURES
@@ -90,7 +92,7 @@ class Sums:
     def scaled(self, factor: float, latency_factor: float) -> "Sums":
         """Return a copy in which the counts and the histogram are multiplied by the factors."""
         copy = Sums()
-        copy._add_counters(self, factor)
+        copy.add_counters(self, factor)
         copy.overdue = self.overdue * latency_factor
         copy.latency = array("f", [count * latency_factor for count in self.latency])
         return copy
@@ -148,10 +150,10 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     if not others:
         return first
     total = Sums()
-    total._add_counters(first, 1)
+    total.add_counters(first, 1)
     latency = first.latency.tolist()
     for part in others:
-        total._add_counters(part, 1)
+        total.add_counters(part, 1)
         latency = list(map(add, latency, part.latency))
     total.latency = array("f", latency)
     return total
@@ -161,7 +163,18 @@ def merge(called: Sums | None, served: Sums | None) -> Sums:
     """Return the attempts that the consumers' side or the providers have reported, each once."""
     if served is None:
         return called or Sums()
-    return total_of((called, excess(called, served))) if called else excess(Sums(), served)
+    if called is None:
+        return excess(Sums(), served)
+    part = excess(called, served)
+    total = total_of((called, part))
+    if called.source_bits & _BITS["grpc"]:
+        # A load report counts NOT_FOUND as an error. The providers know that it is a client error.
+        accounted = part.client_errors * (1 - (part.unaccounted_share or 0))
+        unknown = called.statuses.get(UNKNOWN, 0)
+        if (mistaken := min(unknown, accounted, called.errors - served.errors)) > 0:
+            total.errors -= mistaken
+            total.statuses[UNKNOWN] -= mistaken
+    return total
 
 
 def excess(called: Sums, served: Sums) -> Sums:
@@ -184,7 +197,7 @@ def excess(called: Sums, served: Sums) -> Sums:
     # The sides may label one error differently, such as "500" and "exception".
     for total, are_failures in (part.errors, True), (part.client_errors, False):
         if total and (some := _part(surplus, are_failures=are_failures)):
-            part._add_statuses(some, min(1, total / sum(some.values())))
+            part.add_statuses(some, min(1, total / sum(some.values())))
     return part
 
 

@@ -112,6 +112,14 @@ async def test_load_reports_need_no_instance_and_take_the_latency_from_providers
     assert [(each.current.rate, each.current.unaccounted) for each in both.instances] == [(100, 0)]
 
 
+async def test_providers_correct_the_client_errors_in_load_reports() -> None:
+    served = Counts(500, 10, {}, 200, 0, {"INTERNAL": 10, "NOT_FOUND": 200})
+    traffic = await steady({"grpc": failing(500, unknown=210), "provider": served})
+
+    assert current_of(traffic).error_rate == traffic.series.error_rate[-1] == 0.02
+    assert current_of(traffic).statuses == {"unknown": 60, "NOT_FOUND": 1_200}
+
+
 async def test_burst_counts_once_although_the_sides_report_different_periods() -> None:
     harness = TrafficHarness()
     await harness.wait(11)
