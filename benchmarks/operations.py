@@ -32,6 +32,7 @@ INFO = {"app": "S0", "instanceId": "one", "hostName": "h", "ipAddr": "127.1.0.1"
 INFO_REST = {"port": {"$": 80, "@enabled": "true"}, "dataCenterInfo": {"name": "MyOwn"}}
 ROLLOUT = "/api/v1/rollouts/ten"
 ITEM = {"service": "s0", "id": "one"}
+REPORT = {"attempts": [{"service": "ten", "address": "127.251.0.1:80", "status": 200}] * 200}
 
 OVER_HTTP: dict[str, Any] = {
     f"PUT {ONE}": {"host": "127.0.0.1", "port": 9, "ttl": 600},
@@ -53,6 +54,7 @@ OVER_HTTP: dict[str, Any] = {
     f"PUT {ROLLOUT}": {"version": "2"},
     f"GET {ROLLOUT}": None,
     f"POST {ROLLOUT}": {"action": "abort"},
+    "POST /api/v1/reports": REPORT,
     "POST /api/v1/keys": {"key": "none", "value": None, "revision": 0},
     f"PUT {ONE}/checks/c": {"kind": "ttl", "ttl": 600},
     f"POST {ONE}/checks/c/report": {"status": "passing"},
@@ -133,6 +135,7 @@ NATIVE: dict[str, tuple[int, object]] = {
     "resolve": (wire.RESOLVE, wire.Resolve("ten")),
     "watch": (wire.WATCH, wire.Watch("ten")),
     "traffic": (wire.TRAFFIC, ("b", 5_000, {"s0": [("i0", "", (9, 1, {9: 8}))] * 200})),
+    "attempts": (wire.ATTEMPTS, REPORT),
     "checks": (wire.CHECKS, "ten"),
     "status": (wire.STATUS, None),
 }

@@ -10,5 +10,11 @@ FRAME_KINDS: dict[str, int] = {
     for name in takewhile(lambda name: not name.endswith("_MAX"), _NAMES[_NAMES.index("HELLO") :])
 }
 """The number of each kind. ``wire`` defines them in one block, which the limits follow."""
-_LATER_REQUESTS = wire.OVERDUE, wire.AGENT_RESULTS, wire.AGENT_ENTRIES, wire.AGENT_ACCOUNT
+_LATER_REQUESTS = (
+    wire.OVERDUE,
+    wire.ATTEMPTS,
+    wire.AGENT_RESULTS,
+    wire.AGENT_ENTRIES,
+    wire.AGENT_ACCOUNT,
+)
 REQUEST_KINDS = sorted(k for k in FRAME_KINDS.values() if k < wire.WELCOME or k in _LATER_REQUESTS)

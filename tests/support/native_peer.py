@@ -14,6 +14,7 @@ from waypost.model import Instance
 RESPONSES = {
     wire.LOAD: {wire.PACE},
     wire.TRAFFIC: {wire.PACE},
+    wire.ATTEMPTS: {wire.PIECE},
     wire.OVERDUE: {wire.PIECE},
     wire.INSPECT: {wire.PIECE},
     wire.ROLLOUT: {wire.PIECE},

@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "watch": "waypost._cli.watch:watch",
     "history": "waypost._cli.history:history",
     "top": "waypost._cli.top:top",
+    "report": "waypost._cli.report.command:report",
     "deregister": "waypost._cli.instance_state:deregister",
     "drain": "waypost._cli.instance_state:drain",
     "undrain": "waypost._cli.instance_state:undrain",

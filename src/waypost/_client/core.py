@@ -32,9 +32,10 @@ from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_
 from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
+from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.commands import Refused, ServiceCommand
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
-from waypost.errors import Denied, Unavailable, WaypostError
+from waypost.errors import Denied, TimedOut, Unavailable, WaypostError
 from waypost.model import (
     Instance,
     ServiceName,
@@ -224,6 +225,18 @@ class ClientCore:
     async def rollout(self, request: RolloutRequest) -> RolloutStatus:
         """Control a service's rollout, and return its status."""
         return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
+
+    @on_client_loop
+    async def report_attempts(self, report: AttemptReport, timeout_s: float) -> ReportReceipt:
+        """Send a gateway's report. It is never repeated, because it could be counted twice."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                connection = await self.channel.connected(insist=True)
+                return decode_receipt(await connection.request(wire.ATTEMPTS, wire.encode(report)))
+        except TimeoutError:
+            if self.channel.connection is None:
+                raise self.channel.unavailable() from None
+            raise TimedOut("The node did not respond in time. Check 'waypost status'.") from None
 
     @on_client_loop
     async def remove_machine(self, name: str) -> None:

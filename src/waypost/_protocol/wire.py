@@ -120,6 +120,12 @@ OVERDUE: Final = 54
 The body is ``Overdue`` (see ``traffic``). The response is a ``PIECE`` frame with the number of
 recent reports about each instance of the service.
 """
+ATTEMPTS: Final = 55
+"""The frame kind with which a gateway reports its attempts by address.
+
+The body is an ``AttemptReport`` (see ``attempts``), and the response is a ``PIECE`` frame with a
+``ReportReceipt``.
+"""
 AGENT_RESULTS: Final = 61
 """The frame kind with which an agent reports the results of checks (see ``AgentResults``)."""
 AGENT_ENTRIES: Final = 62

@@ -46,6 +46,7 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
+from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
@@ -161,6 +162,7 @@ def build_features(
         rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
         traffic=traffic,
         addresses=addresses,
+        attempts=AttemptReports(traffic, addresses),
         overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(registry, NodeReports(node, peers, backup_schedule), traffic),

@@ -58,6 +58,10 @@ SQUATTER = [
     ReportCheck("odd", ID, "", CHECK, "passing"),
 ]
 """A registration that is repeated before each operation, so that the operation has a target."""
+ATTEMPT_REPORTS = [
+    {"attempts": [{"service": name, "address": address, "status": 200, "count": 10**5}] * 1_000}
+    for name, address in (("odd", f"{HOST}:1"), ("orders", f"{HOST}:1"), ("odd", TEXT))
+]
 
 
 class Case(msgspec.Struct, frozen=True):
@@ -128,6 +132,7 @@ _REST = {
     "GET /api/v1/splits/{service}": _PLAIN,
     "DELETE /api/v1/splits/{service}": _PLAIN,
     "GET /api/v1/splits": _PLAIN,
+    "POST /api/v1/reports": _bodies(*ATTEMPT_REPORTS),
     "GET /api/v1/traefik": _queries("service=odd", "service=%22", "service=orders&" * 200),
     "POST /api/v1/batch": _bodies(
         {"items": [{"op": "register", "service": "odd", "id": ID, **_INSTANCE}] * 100},
@@ -406,6 +411,7 @@ NATIVE: dict[int, list[object]] = {
         (TEXT, 2**32 - 1, {name: [(ID, "", (10**8, 10**7, {0: 1, 63: 10**7}))] * 200})
         for name in ("odd", "orders")
     ],
+    wire.ATTEMPTS: [*ATTEMPT_REPORTS],
     wire.OVERDUE: [("odd", ID), ("orders", ID), ("odd", TEXT)],
     wire.CHECKS: ["odd"],
     wire.EXPIRED: [wire.Expired("orders", [ID, TEXT] * 200, since=NUMBER_MAX)],

@@ -14,7 +14,7 @@ HOLD_S: Final = 5.0
 RETRY_S: Final = 0.2
 """The delay before a request is sent again, which avoids flooding a node that rejects it."""
 TRAEFIK_PATH: Final = "/api/v1/traefik"
-GATEWAY_PATHS: Final = (TRAEFIK_PATH,)
+GATEWAY_PATHS: Final = (TRAEFIK_PATH, "/api/v1/reports")
 """The routes of the REST API that an agent forwards, for clients that can have only one URL."""
 
 

@@ -14,6 +14,7 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
+from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
@@ -41,6 +42,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     rollouts: RolloutOperations
     traffic: Traffic
     addresses: InstanceAddresses
+    attempts: AttemptReports
     overdue: OverdueInstances
     load_rounds: LoadRounds
 

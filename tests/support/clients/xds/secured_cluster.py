@@ -27,11 +27,12 @@ class SecuredCluster(contextlib.ExitStack):
         self._secret = directory / "secret"
         self._secret.touch(0o600)
         self._secret.write_text(self.cli.run("cluster", "secret").out)
-        self.xds_tls_port, *ports = free_ports(4)
+        self.xds_tls_port, self.https_port, *ports = free_ports(5)
         addresses = {name: f"{HOSTS[name]}:{port}" for name, port in zip(HOSTS, ports, strict=True)}
         members = ",".join(f"{name}={address}" for name, address in addresses.items())
         options += ("--cluster", members, "--secret-file", str(self._secret), "--public-name", NAME)
-        options += ("--https-port", "0", "--xds-tls-port", str(self.xds_tls_port))
+        options += ("--https-port", str(self.https_port))
+        options += ("--xds-tls-port", str(self.xds_tls_port))
         self.nodes = {
             name: NodeProcess(
                 *options, "--host", HOSTS[name], name=name, directory=directory / name, address=at

@@ -28,3 +28,21 @@ async def test_traefik_configuration_is_cached_until_its_token_is_revoked(
         await agent.wait_for_sync(is_in_sync=False)
         assert (await agent.get(url, token=ADMIN_TOKEN)).text == fresh.text
         await agent.get(url, 500, ORDERS_TOKEN)
+
+
+async def test_report_is_forwarded_with_its_token(server: LocalServer) -> None:
+    await server.register("orders", "a", host="127.1.0.1", version="1")
+    await enforce(server)
+    seen: list[tuple[str, int]] = []
+    server.features.traffic.on_counts.append(
+        lambda identity, _service, counts, _source: seen.append((identity, counts["1"].errors))
+    )
+    body = {"attempts": [{"service": "orders", "address": "127.1.0.1:8000", "status": 500}]}
+    async with running(f"{ADMIN_TOKEN}@{server.native_address}") as agent:
+        url = f"http://{agent.agent.addresses['http']}/api/v1/reports"
+        assert (await agent.client.post(url, json=body)).status_code == 401
+        headers = {"authorization": f"Bearer {ORDERS_TOKEN}"}
+        response = await agent.client.post(url, json=body, headers=headers)
+
+    assert response.json() == {"interval_ms": 5_000, "unknown": {}}
+    assert seen == [("orders", 1)]

@@ -98,6 +98,13 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override")],
     "GET /api/v1/traefik": [Attempt("see", "/api/v1/traefik?service=orders")],
+    "POST /api/v1/reports": [
+        Attempt(
+            "see",
+            "/api/v1/reports",
+            {"attempts": [{"service": "orders", "address": "127.6.6.6:1", "status": 200}]},
+        )
+    ],
     "GET /api/v1/splits": [Attempt("list", "/api/v1/splits")],
     "GET /api/v1/splits/{service}": [Attempt("see", SPLIT)],
     "PUT /api/v1/splits/{service}": [Attempt("change", SPLIT, {"shares": {"6": 100}})],

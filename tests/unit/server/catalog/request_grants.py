@@ -9,6 +9,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.WATCH: {"resolve orders", "register orders", "operate orders"},
     wire.EXPIRED: {"resolve orders", "register orders", "operate orders"},
     wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
+    wire.ATTEMPTS: {"resolve orders", "register orders", "operate orders"},
     wire.OVERDUE: {"resolve orders", "register orders", "operate orders"},
     wire.CHECKS: {"register orders", "operate orders"},
     wire.DRAIN: {"register orders", "operate orders"},

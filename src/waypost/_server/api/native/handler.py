@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from waypost._protocol import wire
+from waypost._protocol.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
 from waypost._protocol.certificates import client_certificate, requested_key
 from waypost._protocol.commands import Command, Deregister, Detach, Origin, Outcome, encode_part
 from waypost._protocol.field_limits import validate_fields
@@ -106,6 +107,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.VERIFY,
     wire.LOAD,
     wire.TRAFFIC,
+    wire.ATTEMPTS,
     wire.OVERDUE,
     *_AGENT_REQUESTS,
 )
@@ -333,6 +335,8 @@ class RequestHandler:
                 self._load(frame_id, wire.decode_load(body))
             case wire.TRAFFIC:
                 self._traffic(frame_id, body)
+            case wire.ATTEMPTS:
+                self._attempts(frame_id, body)
             case wire.OVERDUE:
                 self._overdue(frame_id, decode_overdue(body))
             case _ if kind in _AGENT_REQUESTS:
@@ -434,6 +438,15 @@ class RequestHandler:
         report.consumer = self._watches.consumer_name(principal, report.consumer[:128])
         traffic.accept(principal, report)
         self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
+
+    def _attempts(self, frame_id: int, body: bytes) -> None:
+        if len(body) > ATTEMPT_REPORT_BYTES_MAX:
+            raise Invalid(
+                f"The report has {len(body)} bytes. Send at most {ATTEMPT_REPORT_BYTES_MAX}.",
+                field="attempts",
+            )
+        report, attempts = decode_attempt_report(body), self._features.attempts
+        self._respond_later(frame_id, wire.PIECE, lambda: attempts.accept(report), 4 * len(body))
 
     def _overdue(self, frame_id: int, overdue: Overdue) -> None:
         service, principal = validate_service(overdue.service), self._principal

@@ -58,6 +58,7 @@ class Access(Enum):
     TOKEN = "Any token."
     FILTERED = "Any token. The response includes only the data that its grants cover."
     RESOLVE = "`resolve`, `register` or `operate` for the service, or `viewer`."
+    CALL = "`resolve`, `register` or `operate` for each service."
     INSPECT = "`operate` for the service, or `viewer`."
     REGISTER = "`register` for the service."
     CHANGE = "`register` or `operate` for the service."

@@ -6,6 +6,7 @@ cannot disagree.
 
 from typing import Final
 
+from waypost._protocol.attempts import AttemptReport, ReportReceipt
 from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
@@ -13,7 +14,7 @@ from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers, login, rollouts, splits, traefik
+from waypost._server.api.rest import handlers, login, reports, rollouts, splits, traefik
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     SERVICE_SCHEMA,
@@ -559,6 +560,20 @@ OPERATIONS: Final = (
             "service", "A service to include. At least one is required.", SERVICE_SCHEMA, True
         ),
         description="The weights of the servers follow the split. An agent also serves this path.",
+    ),
+    Operation(
+        method="POST",
+        path="/api/v1/reports",
+        handler=reports.report_attempts,
+        summary="Report the requests that a gateway or another program has sent",
+        access=Access.CALL,
+        description=(
+            "Send a report after each `interval_ms`. Do not repeat a report that fails, because "
+            "it may have been counted. After a `403`, the permitted services have been counted. "
+            "An agent also serves this path."
+        ),
+        body=AttemptReport,
+        responses={200: ReportReceipt},
     ),
     Operation(
         method="POST",

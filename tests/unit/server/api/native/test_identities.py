@@ -62,6 +62,7 @@ BODIES: dict[int, object] = {
     wire.VERIFY: wire.Verify("orders", "o-1"),
     wire.LOAD: ("orders", "o-1"),
     wire.TRAFFIC: ("pay", 5_000, {"orders": [("o-1", "", (1, 1))]}),
+    wire.ATTEMPTS: {"attempts": [{"service": "orders", "status": 503}]},
     wire.OVERDUE: ("orders", "o-1"),
     wire.CLUSTER: wire.ClusterRequest("status"),
     wire.BACKUP: "default",

@@ -1,0 +1,170 @@
+"""Run ``waypost report``.
+
+The command ends only with its input, because a gateway that writes to a closed pipe is killed. It
+keeps reading during every problem, and never waits for the registry or for its own stderr.
+"""
+
+import asyncio
+import logging
+import os
+import sys
+import time
+from typing import Final
+
+import click
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import run
+from waypost._cli.options import json_option, server_option
+from waypost._cli.report.line_reader import LineReader
+from waypost._cli.report.log_counts import AGE_S_MAX, LogCounts
+from waypost._cli.serve.log import OneLine, Unhindered, write_now
+from waypost._cli.terminal import echo
+from waypost._client.core import ClientCore
+from waypost._client.registry import core_of
+from waypost._client.signals import STOP, on_signals
+from waypost._log_limit import LogLimit
+from waypost._protocol.attempts import ReportReceipt
+from waypost._protocol.traffic import REPORT_S
+from waypost.errors import Denied, WaypostError, redacted, with_cause
+
+POLL_S: Final = 0.05
+"""How long the command sleeps when no line is waiting. The lines of that time form one batch."""
+SEND_S: Final = 5.0
+"""How long a report waits for a node, which is enough for a failover. A later one would mislead."""
+LINGER_S: Final = 15.0
+"""How long the command reads on after a signal. Traefik takes up to 10 s to finish its requests."""
+WARN_S: Final = 60.0
+"""The interval between two warnings about the same problem."""
+
+
+@click.command(short_help="Report the traffic in a gateway's access log.")
+@server_option
+@json_option
+def report(server: str) -> int | None:
+    """Read the JSON access log of Traefik or nginx from standard input, and report its traffic.
+
+    Rollouts and 'waypost top' then include the gateway's requests. The token must be allowed to
+    resolve the services. For example:
+
+    \b
+    tail -F access.log | waypost report
+
+    The command never makes the writer wait, and runs until its input ends. It ignores lines that
+    are older than 30 seconds, and discards the reports that it cannot send. After SIGTERM, it reads
+    for up to 15 more seconds, so that the gateway can finish its requests.
+
+    \b
+    Exit codes: 0 success, 3 or 4 the last report could not be sent.
+    """
+    handler = Unhindered()
+    handler.setFormatter(OneLine("waypost: %(message)s"))
+    logging.getLogger("waypost").addHandler(handler)
+    return run(_Reporter(LineReader(sys.stdin.fileno())).run(server), "report the traffic", server)
+
+
+class _Reporter:
+    def __init__(self, reader: LineReader) -> None:
+        self._reader, self._counts = reader, LogCounts(time.time())
+        self._consumer = os.environ.get("WAYPOST_SERVICE", "")[:128] or "gateway"
+        self._warnings = LogLimit(1, WARN_S)
+        self._explained = dict(self._counts.lines)
+        """The numbers of lines at the time of the latest warning about each kind."""
+        self._interval_s, self._stops_s = REPORT_S, float("inf")
+        self._unsent = 0
+        self._error: WaypostError | None = None
+        """The reason why the latest report was not sent."""
+
+    async def run(self, server: str) -> None:
+        with on_signals(STOP, self._stop):
+            reading = asyncio.create_task(self._read())
+            try:
+                async with waypost.connect(server, cache_dir=None) as registry:
+                    is_last = False
+                    while not is_last:
+                        await asyncio.wait([reading], timeout=self._interval_s)
+                        is_last = reading.done()
+                        await self._send_all(core_of(registry))
+            except WaypostError as error:
+                self._error = error
+                self._warn("start", f"{error.message} Nothing is reported until a restart.")
+            await reading
+        self._print_summary()
+        if self._error is not None:
+            raise self._error
+
+    def _stop(self, _number: int) -> None:
+        is_urgent = self._stops_s < float("inf") or sys.stdin.isatty()
+        self._stops_s = time.monotonic() + (0 if is_urgent else LINGER_S)
+
+    async def _read(self) -> None:
+        while time.monotonic() < self._stops_s:
+            has_ended = self._reader.has_ended
+            lines, dropped = self._reader.take()
+            self._counts.note_dropped(dropped)
+            self._counts.add(lines, time.time())
+            if not lines:
+                if has_ended:
+                    return
+                self._explain_lines()
+            await asyncio.sleep(0 if lines else POLL_S)
+
+    def _explain_lines(self) -> None:
+        lines = self._counts.lines
+        for kind, advice in (
+            ("bad", f"{self._counts.why_bad} Use a format from docs/how-to/gateways.md."),
+            (
+                "old",
+                f"Their time is over {AGE_S_MAX} s from now. Check the clocks if they are new.",
+            ),
+            ("dropped", "They are too long or too many. Log fewer fields, or split the log."),
+        ):
+            count = lines[kind] - self._explained[kind]
+            if count and self._warn(kind, f"Ignored {output.count_text(count, 'line')}. {advice}"):
+                self._explained[kind] = lines[kind]
+
+    async def _send_all(self, core: ClientCore) -> None:
+        self._explain_lines()
+        reports = self._counts.take_reports(self._consumer, time.time())
+        if not reports:
+            return
+        self._error = None
+        while reports:
+            try:
+                self._follow(await core.report_attempts(reports[-1], SEND_S))
+            except Denied as error:  # The node has recorded the other services.
+                self._error = error
+            except WaypostError as error:
+                self._error = error
+                break
+            reports.pop()
+        self._unsent += sum(attempt.count for each in reports for attempt in each.attempts)
+        if self._error is not None:
+            self._warn(self._error.code, with_cause("Cannot report", self._error.message))
+
+    def _follow(self, receipt: ReportReceipt) -> None:
+        self._interval_s = receipt.interval_ms / 1000 or REPORT_S
+        if not receipt.interval_ms:
+            self._warn("off", "The node discards all reports. Start it without --no-traffic.")
+        for service, addresses in receipt.unknown.items():
+            self._warn(
+                "unknown",
+                f"The attempts on {addresses[0]} count for no instance of {service!r}. Unless the "
+                "instance was just replaced, make the gateway use the registered host and port.",
+            )
+
+    def _warn(self, problem: str, message: str) -> bool:
+        """Print a warning unless it is too soon or would block. Return False if it is too soon."""
+        if not self._warnings.admit(problem, time.monotonic()):
+            return False
+        write_now(f"waypost: {redacted(message)}")
+        return True
+
+    def _print_summary(self) -> None:
+        lines = self._counts.lines
+        if output.is_for_people():
+            kinds = ", ".join(f"{count} {kind}" for kind, count in lines.items())
+            echo(f"Lines: {kinds}. Attempts that could not be sent: {self._unsent}.")
+        else:
+            output.print_json({"event": "ended", "lines": lines, "unsent": self._unsent})

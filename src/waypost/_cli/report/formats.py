@@ -1,0 +1,182 @@
+"""Parse the JSON access logs of Traefik and nginx. The fields of a line decide its format.
+
+Sources: Traefik's "Logs and Access Logs", and the variables of ``ngx_http_upstream_module``.
+"""
+
+import math
+import re
+from datetime import datetime
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+import msgspec
+
+from waypost._protocol.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
+from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
+from waypost.errors import Invalid
+from waypost.model import validate_service
+
+ROUTERS_MAX: Final = 10_000
+"""The number of Traefik's routers whose service is remembered. Few gateways have more."""
+_PROVIDERS: Final = ("http", "consulcatalog")
+"""The providers through which Traefik gets its services from Waypost."""
+_UPGRADED: Final = 101
+_NGINX_SECONDS_MIN: Final = 0.0005
+"""The latency for a logged 0.000, which would otherwise look ten times faster than 0.001."""
+_NGINX_GROUPS: Final = re.compile(r" : ?")
+"""The separator that nginx logs after an internal redirect, such as that of ``error_page``."""
+
+_Value = str | float | None
+
+
+class LoggedAttempt(NamedTuple):
+    """An attempt in a log line. ``Attempt`` describes the fields."""
+
+    service: str
+    address: str
+    status: int | str
+    seconds: float | None
+    is_retried: bool = False
+
+
+class _Line(msgspec.Struct, gc=False):
+    StartUTC: datetime | None = None
+    Duration: float = 0
+    RouterName: str = ""
+    ServiceName: str = ""
+    ServiceAddr: str = ""
+    DownstreamStatus: int = 0
+    OriginStatus: int | None = None
+    OriginDuration: float | None = None
+
+    msec: _Value = None
+    service: str | None = None
+    status: _Value = None
+    upstream_addr: str | None = None
+    upstream_status: _Value = None
+    upstream_connect_time: _Value = None
+    upstream_header_time: _Value = None
+    upstream_response_time: _Value = None
+
+
+_decode: Final = msgspec.json.Decoder(_Line).decode
+
+
+class LogParser:
+    """Parses the lines of one log."""
+
+    def __init__(self) -> None:
+        self._services_by_router: dict[str, str] = {}
+
+    def parse(self, text: bytes) -> tuple[float, list[LoggedAttempt]]:
+        """Return the Unix time at which a request ended, and its attempts on Waypost's services.
+
+        Raises:
+            ValueError: The line is no access log entry. The message explains why.
+        """
+        try:
+            line = _decode(text)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"A field has the wrong type ({error}).") from None
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            try:  # nginx copies the bytes of a request into its log, even if they are no UTF-8.
+                line = _decode(text.decode(errors="replace"))
+            except (msgspec.DecodeError, RecursionError):
+                raise ValueError("The line is not JSON.") from None
+        if line.StartUTC is not None:
+            ended_s, attempts = line.StartUTC.timestamp() + line.Duration / 1e9, self._traefik(line)
+        elif line.msec is not None:
+            ended_s, attempts = _number(str(line.msec), "msec"), _nginx(line)
+        else:
+            raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
+        for attempt in attempts:
+            _validate(attempt)
+        return ended_s, attempts
+
+    def _traefik(self, line: _Line) -> list[LoggedAttempt]:
+        routers = self._services_by_router
+        if not line.ServiceName:
+            # Traefik logs only the router if the service has no server.
+            service = routers.get(line.RouterName) if line.DownstreamStatus == 503 else None
+            return [LoggedAttempt(service, "", 503, None)] if service else []
+        service, _, provider = line.ServiceName.rpartition("@")
+        if provider not in _PROVIDERS:
+            return []
+        if not line.ServiceAddr or line.OriginStatus is None:
+            raise ValueError("Traefik's field 'ServiceAddr' or 'OriginStatus' is missing.")
+        if len(routers) >= ROUTERS_MAX:
+            routers.clear()
+        if 0 < len(line.RouterName) <= NAME_CHARS_MAX and len(service) <= NAME_CHARS_MAX:
+            routers[line.RouterName] = service
+        # Traefik logs no origin if either side ends the body early, and no status after an upgrade.
+        status = line.OriginStatus or line.DownstreamStatus or _UPGRADED
+        is_timed = line.OriginStatus not in (0, _UPGRADED)
+        seconds = line.OriginDuration / 1e9 if is_timed and line.OriginDuration else None
+        return [LoggedAttempt(service, line.ServiceAddr, status, seconds)]
+
+
+def _nginx(line: _Line) -> list[LoggedAttempt]:
+    if line.service is None or line.upstream_addr is None or line.upstream_status is None:
+        raise ValueError("The field 'service', 'upstream_addr' or 'upstream_status' is missing.")
+    if line.service in ("", "-"):
+        return []
+    if line.upstream_addr in ("", "-"):  # DNS had no address, or nginx has responded by itself.
+        return [LoggedAttempt(line.service, "", 502, None)] if line.status in ("502", 502) else []
+    fields = (
+        line.upstream_addr,
+        line.upstream_status,
+        line.upstream_connect_time,
+        line.upstream_header_time,
+        line.upstream_response_time,
+    )
+    groups = (_NGINX_GROUPS.split("" if each is None else str(each)) for each in fields)
+    attempts: list[LoggedAttempt] = []
+    for group in zip_longest(*groups, fillvalue=""):
+        rows = list(zip_longest(*(each.split(", ") for each in group), fillvalue=""))
+        for number, (address, *values) in enumerate(rows, 1):
+            if not address or address.startswith("unix:"):
+                continue
+            status, seconds = _nginx_result(*values)
+            # nginx logs the name of the upstream if it has no server left.
+            address = address if address.rpartition(":")[2].isdecimal() else ""  # noqa: PLW2901
+            attempts.append(
+                LoggedAttempt(line.service, address, status, seconds, number < len(rows))
+            )
+    return attempts
+
+
+def _nginx_result(
+    code: str, connected: str, header: str, total: str
+) -> tuple[int | str, float | None]:
+    """Return the status and the latency of one of nginx's attempts. "-" marks a missing step."""
+    time = header if header not in ("", "-") else total
+    seconds = None if time in ("", "-") else max(_number(time, "time"), _NGINX_SECONDS_MIN)
+    if code in ("", "-"):
+        return CANCELED, seconds
+    status = int(_number(code, "upstream_status"))
+    if header == "-" and status in (502, 504):  # nginx has invented the status.
+        return CONNECT if connected == "-" else TIMEOUT if status == 504 else RESET, seconds
+    return status if status >= 100 else UNKNOWN, seconds
+
+
+def _number(text: str, field: str) -> float:
+    try:
+        if math.isfinite(number := float(text)):
+            return number
+    except ValueError:
+        pass
+    raise ValueError(f"The {field} {text[:40]!r} is not a number.")
+
+
+def _validate(attempt: LoggedAttempt) -> None:
+    """Raise ``ValueError`` for an attempt that would make the node reject a whole report."""
+    if max(len(attempt.service), len(attempt.address)) > NAME_CHARS_MAX:
+        raise ValueError("The service name or the address is too long.")
+    if isinstance(attempt.status, int) and not 100 <= attempt.status <= 999:
+        raise ValueError("The status is not between 100 and 999.")
+    if not 0 <= (attempt.seconds or 0) * 1000 <= LATENCY_MS_MAX:
+        raise ValueError("The duration is out of range.")
+    try:
+        validate_service(attempt.service)
+    except Invalid as error:
+        raise ValueError(error.message) from None

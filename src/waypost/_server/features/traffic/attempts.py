@@ -1,0 +1,106 @@
+"""Turn the attempts that a gateway reports by address into traffic reports."""
+
+import asyncio
+from typing import Final
+from weakref import WeakValueDictionary
+
+from waypost._client.traffic import PATIENCE_S
+from waypost._protocol import wire
+from waypost._protocol.attempts import Attempt, AttemptReport, ReportReceipt
+from waypost._protocol.statuses import CANCELED, FAILURES, STATUSES, status_of_http
+from waypost._protocol.tally import Tally
+from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.auth.principals import PRINCIPAL, require_request
+from waypost._server.runtime.chunking import cooperatively, in_slices
+from waypost.errors import Denied, Invalid
+from waypost.model import ServiceName, validate_service
+
+_CLIENT_LEFT: Final = 499
+"""The status that nginx and Traefik log if the client has closed its connection."""
+
+
+class AttemptReports:
+    """Receives the reports of the HTTP API and of ``waypost report``."""
+
+    def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
+        self._traffic, self._addresses = traffic, addresses
+        self._indexing = WeakValueDictionary[ServiceName, asyncio.Lock]()
+        """A lock per service, so that simultaneous reports do not each build its index."""
+
+    async def accept(self, report: AttemptReport) -> ReportReceipt:
+        """Record the current principal's report, in time slices.
+
+        Raises:
+            Invalid: A service name or a status is malformed.
+            Denied: The principal may not report on one of the services. The others were recorded.
+            Overloaded: The principal's tenant sends too many reports.
+        """
+        by_service: dict[ServiceName, list[tuple[Attempt, str]]] = {}
+        async for attempt in cooperatively(report.attempts):
+            item = attempt, _status_of(attempt)
+            by_service.setdefault(validate_service(attempt.service), []).append(item)
+        kind = wire.LOAD if report.source == "provider" else wire.TRAFFIC
+        tally, unknown, denial = Tally(), dict[ServiceName, list[str]](), None
+        async for service, attempts in cooperatively(by_service.items()):
+            try:  # The response would reveal whether an address belongs to the service.
+                require_request(kind, "report the traffic to", service)
+            except Denied as error:
+                denial = error
+                continue
+            async with self._indexing.setdefault(service, asyncio.Lock()):
+                index = await in_slices(self._addresses.of(service))
+            missing = {
+                attempt.address
+                async for attempt, status in cooperatively(attempts)
+                if not _count(tally, service, index, attempt, status, report.period_ms)
+            }
+            if missing:
+                unknown[service] = sorted(missing)
+        principal = PRINCIPAL.get()
+        consumer = principal.identity.name if principal and principal.has_token else report.consumer
+        parts = tally.take_reports(report.source, consumer, report.period_ms)
+        async for part in cooperatively(parts):
+            self._traffic.accept(principal, part, is_partial=report.is_partial)
+        if denial is not None:
+            raise denial
+        return ReportReceipt(self._traffic.interval_ms, unknown)
+
+
+def _count(
+    tally: Tally,
+    service: ServiceName,
+    index: ServiceAddresses,
+    attempt: Attempt,
+    status: str,
+    period_ms: int,
+) -> bool:
+    """Count an attempt, and the call that it ends. Return False if its address is unknown."""
+    count, latency_ms = attempt.count, attempt.latency_ms
+    if not attempt.address:
+        tally.calls[service, "no_instance"] += count
+        return True
+    if (instance := index.find(attempt.address, period_ms)) is not None:
+        latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
+        tally.add(service, *instance, status, latency_ns, count)
+    is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
+    # A gateway may also have upstreams that are no services, and those raise no alerts.
+    if index and not (attempt.is_retried or is_impatient):
+        tally.calls[service, "failed" if status in FAILURES else "answered"] += count
+    return instance is not None
+
+
+def _status_of(attempt: Attempt) -> str:
+    """Return an attempt's label in ``STATUSES``, or "" for a success."""
+    status = attempt.status
+    if isinstance(status, str) and len(status) == 3 and status.isdecimal() and status[0] != "0":
+        status = int(status)
+    if isinstance(status, int):
+        return CANCELED if status == _CLIENT_LEFT else status_of_http(status)
+    if status != "OK" and status not in STATUSES:
+        raise Invalid(
+            f"The status {status[:40]!r} is unknown. Send an HTTP status, a gRPC code such as "
+            "'OK', or 'connect', 'reset', 'timeout', 'canceled', 'exception' or 'unknown'.",
+            field="status",
+        )
+    return "" if status == "OK" else status

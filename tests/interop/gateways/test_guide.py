@@ -1,0 +1,118 @@
+"""Real gateways follow splits and judge rollouts, on three secured nodes."""
+
+import pytest
+
+from tests.interop.gateways.setups import Setup
+from tests.support.waiting import poll_until
+from waypost._cli.report.formats import LogParser
+
+pytestmark = pytest.mark.timeout(400)
+
+
+def start(setup: Setup, gateway: str) -> None:
+    if gateway == "nginx":
+        setup.start_nginx()
+    else:
+        setup.start_traefik(uses_agent=gateway == "traefik-agent")
+
+
+@pytest.mark.parametrize("gateway", ["traefik", "traefik-agent"])
+def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
+    setup: Setup, gateway: str
+) -> None:
+    cluster = setup.cluster
+    for instance_id, version in (("a", "1"), ("b", "1"), ("c", "2")):
+        setup.add(instance_id, version)
+    cluster.run("split", "orders", "1=90", "2=10")
+    start(setup, gateway)
+    seen = setup.sample(1_000)
+    assert set(seen) == {"1", "2"}
+    assert 80 <= seen["2"] <= 120
+
+    for node, (version, other) in zip(cluster.nodes.values(), ("12", "21", "12"), strict=True):
+        node.kill()
+        cluster.run("split", "orders", f"{version}=100", f"{other}=0")
+        setup.wait_for_only(version, timeout_s=10)
+        node.start()
+
+
+def test_traefik_keeps_its_configuration_without_a_token_or_a_registry(setup: Setup) -> None:
+    setup.add("a", "1")
+    setup.start_traefik()
+
+    setup.cluster.run("revoke", "edge")
+    setup.gateway.wait_for_stdout("401")
+    assert setup.sample(20) == {"1": 20}
+    for node in setup.cluster.nodes.values():
+        node.kill()
+    setup.gateway.wait_for_stdout("connection refused")
+    assert setup.sample(20) == {"1": 20}
+
+
+@pytest.mark.parametrize("fault", ["errors", "latency"])
+@pytest.mark.parametrize("gateway", ["traefik", "nginx"])
+def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> None:
+    old, new = setup.add("old", "1"), setup.add("new", "2")
+    old.delay_s = new.delay_s = 0.02
+    if fault == "errors":
+        new.fails_every = 5
+    else:
+        new.delay_s *= 5
+    setup.cluster.run("split", "orders", "1=100")
+    start(setup, gateway)
+    report = setup.start_report()
+
+    with setup.load():
+        setup.cluster.run("rollout", "orders", "--to", "2", "--steps", "10,100", "--no-wait")
+        poll_until(
+            lambda: setup.rollout()["state"] == "rolled_back",
+            lambda: f"the version is rolled back: {setup.rollout()} {report}",
+            timeout_s=60,
+        )
+    print(setup.rollout())
+    setup.wait_for_only("1")
+    assert "Ignored" not in report.err
+
+
+def logged(
+    setup: Setup, path: str, timeout_s: float = 30, **headers: str
+) -> list[tuple[object, ...]]:
+    """Send a request, and return the status and the kind of each attempt in its log line."""
+    log = setup.directory / "access.log"
+    before = log.read_bytes().count(b"\n")
+    setup.get(path, timeout_s, **headers)
+    poll_until(lambda: log.read_bytes().count(b"\n") > before, "the request is logged")
+    parser = LogParser()
+    *_, (_, attempts) = map(parser.parse, log.read_bytes().splitlines())
+    print(log.read_bytes().splitlines()[-1])
+    return [(each.status, bool(each.address), each.is_retried) for each in attempts]
+
+
+def test_traefik_logs_are_understood(setup: Setup) -> None:
+    setup.add("a", "1")
+    setup.start_traefik()
+    log = setup.directory / "access.log"
+    poll_until(lambda: b'"OriginStatus":200' in log.read_bytes(), "the first request is logged")
+
+    assert logged(setup, "/reset") == [(502, True, False)]
+    assert logged(setup, "/hang", timeout_s=1) == [(499, True, False)]
+    assert logged(setup, "/upgrade", Connection="upgrade", Upgrade="x") == [(101, True, False)]
+    assert logged(setup, "/broken") == [(200, True, False)]
+    setup.cluster.run("deregister", "orders", "a")
+    setup.wait_for_only("503")
+    assert logged(setup, "/") == [(503, False, False)]
+
+
+def test_nginx_logs_are_understood(setup: Setup) -> None:
+    first, second = setup.add("a", "1"), setup.add("b", "1")
+    setup.start_nginx()
+
+    assert logged(setup, "/reset") == [("reset", True, True), ("reset", True, False)]
+    assert logged(setup, "/hang", timeout_s=1) == [("canceled", True, False)]
+    assert logged(setup, "/broken") == [(200, True, False)]
+    first.stop()
+    second.stop()
+    assert logged(setup, "/") == [("connect", True, True), ("connect", True, False)]
+    for instance_id in "ab":
+        setup.cluster.run("deregister", "orders", instance_id)
+    poll_until(lambda: logged(setup, "/") == [(502, False, False)], "the call finds no instance")
