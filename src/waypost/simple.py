@@ -48,12 +48,12 @@ from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
+from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balancer import (
-    SAFE_METHODS,
     Balancer,
     CallRouter,
     router_of,

@@ -23,6 +23,7 @@ from yarl import URL
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._protocol.addresses import Address
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES, declares_tls
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
@@ -30,8 +31,6 @@ from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
-    IDEMPOTENT_METHODS,
-    SAFE_METHODS,
     Balancer,
     CallRouter,
     router_of,

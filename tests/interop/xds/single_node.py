@@ -49,7 +49,10 @@ class Node:
     ) -> None:
         provider = self.providers[id_]
         port = provider.http_port if http else provider.grpc_port
-        instance = Instance(service, id_, "127.0.0.1", port, weight, zone, version)
+        self.add(Instance(service, id_, "127.0.0.1", port, weight, zone, version), health)
+
+    def add(self, instance: Instance, health: Health = "passing") -> None:
+        """Register any instance permanently."""
         register = self._thread.server.registry.register(instance, ttl_ms=0, health=health)
         self._thread.submit(register).result()
 

@@ -56,7 +56,7 @@ def test_unknown_service_fails_fast_until_it_is_registered(
         poll_until(lambda: caller.call(1) == {"a": 1}, caller.log)
 
 
-def test_envoy_shows_the_health_of_each_instance(node: Node, tmp_path: Path) -> None:
+def test_envoy_knows_only_the_usable_instances(node: Node, tmp_path: Path) -> None:
     for name, health in (("a", "passing"), ("b", "critical"), ("c", "draining")):
         node.register("orders", name, health=health, http=True)  # type: ignore[arg-type]
     with Envoy(tmp_path / "client", node.xds, "orders", "GRPC") as envoy:
@@ -69,8 +69,7 @@ def test_envoy_shows_the_health_of_each_instance(node: Node, tmp_path: Path) -> 
         host["address"]["socket_address"]["port_value"]: host["health_status"]["eds_health_status"]
         for host in orders["host_statuses"]
     }
-    ports = {name: provider.http_port for name, provider in node.providers.items()}
-    assert reported == {ports["a"]: "HEALTHY", ports["b"]: "UNHEALTHY", ports["c"]: "DRAINING"}
+    assert reported == {node.providers["a"].http_port: "HEALTHY"}
 
 
 def test_envoy_forwards_grpc(node: Node, tmp_path: Path) -> None:

@@ -16,14 +16,11 @@ from waypost._client.forks import after_fork
 from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost.errors import Invalid
 from waypost.integrations._outbound.call_request import KeyFunction
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import ServiceNames
-
-SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
-IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
-"""The idempotent HTTP methods, as defined in RFC 9110, section 9.2.2."""
 
 
 class Balancer:

@@ -9,10 +9,11 @@ from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
 from waypost._balance import Outcome
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter
-from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, CallRouter
+from waypost.integrations._outbound.balancer import CallRouter
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route

@@ -26,6 +26,7 @@ import msgspec
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.split_weights import fractions_of
 from waypost._server.runtime.chunking import Steps
@@ -57,6 +58,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     version: str = ""
     is_spare: bool = False
     """Whether the endpoint is unhealthy only because it is suspect, and others precede it."""
+    uses_tls: bool = False
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -71,19 +73,14 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
 
 
 def localities_of(endpoints: list[XdsEndpoint]) -> Steps[list[Locality]]:
-    """Group the endpoints of a service into localities, in a deterministic order.
+    """Group the healthy endpoints of a service into localities, in a deterministic order.
 
-    A version gets no locality without a healthy endpoint, for the reason in ``split_localities``.
+    Envoy would count the other endpoints as peers of an ejected instance, and call them in a panic.
     """
-    usable: set[_Group] = set()
-    for each in endpoints:
-        if each.health == HEALTHY:
-            usable.add((each.site, each.zone, each.weight, each.version))
-        yield
     groups: dict[_Group, list[XdsEndpoint]] = {}
     for each in endpoints:
-        group = each.site, each.zone, each.weight, each.version
-        groups.setdefault(group if group in usable else (*group[:3], ""), []).append(each)
+        if each.health == HEALTHY:
+            groups.setdefault((each.site, each.zone, each.weight, each.version), []).append(each)
         yield
     bare, localities = _commonest(groups), list[Locality]()
     for site, zone, weight, version in sorted(groups):
@@ -92,9 +89,7 @@ def localities_of(endpoints: list[XdsEndpoint]) -> Steps[list[Locality]]:
             sub_zone = sub_zone_of(version, weight)
         else:
             sub_zone = "" if bare[zone] == weight else f"weight-{weight}"
-        # Use a weight of at least 1, because clients ignore a locality with weight 0.
-        total = sum(each.weight for each in members if each.health == HEALTHY) or 1
-        localities.append(Locality(zone, sub_zone, total, tuple(members), site))
+        localities.append(Locality(zone, sub_zone, weight * len(members), tuple(members), site))
         yield
     return localities
 
@@ -161,8 +156,9 @@ def endpoints_of(
         health, record = by_address.pop(address)
         zone, version = record.instance.zone, record.instance.version
         is_spare = health != HEALTHY and is_resolvable(record)
+        uses_tls = declares_tls(record.instance)
         endpoints.append(
-            XdsEndpoint(*address, weight, health, zone, record.site, version, is_spare)
+            XdsEndpoint(*address, weight, health, zone, record.site, version, is_spare, uses_tls)
         )
     return endpoints
 

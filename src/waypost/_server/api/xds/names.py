@@ -9,15 +9,24 @@ colon.
 The cluster ``orders:v=2.15`` contains one version of a service, and receives the calls that are
 pinned to that version.
 
+Each cluster has three variants, because Envoy has one protocol per cluster, and gRPC rejects some
+of Envoy's fields. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2. The listener
+leads a proxyless gRPC client to the routes and the cluster ``orders:grpc``.
+
 Clients repeat two other names in their reports. The name of a route contains its cluster, and the
 sub-zone of a locality contains the version of its instances.
 """
 
-from typing import Final
+from typing import Final, Literal
 from urllib.parse import quote, unquote
 
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, validate_service
+
+Variant = Literal["", "h2", "grpc"]
+HTTP1: Final = ""
+HTTP2: Final = "h2"
+GRPC: Final = "grpc"
 
 _VERSION: Final = ":v="
 ROUTE_PREFIX: Final = "waypost:"
@@ -28,7 +37,7 @@ def service_of(name: str) -> ServiceName:
     """Return the service that a resource name refers to, or "" if the name is invalid."""
     bare, _, port = name.partition(_VERSION)[0].partition(":")
     # "*" is the xDS wildcard, not a service name.
-    if (port and not port.isdecimal()) or bare == "*":
+    if not (port.isdecimal() or port in (HTTP1, HTTP2, GRPC)) or bare == "*":
         return ""
     try:
         return validate_service(unquote(bare))
@@ -41,14 +50,21 @@ def version_of(name: str) -> str:
     return unquote(name.partition(_VERSION)[2])
 
 
+def variant_of(name: str) -> Variant:
+    """Return the variant that a resource name selects."""
+    suffix = name.partition(_VERSION)[0].partition(":")[2]
+    return HTTP2 if suffix == HTTP2 else GRPC if suffix == GRPC else HTTP1
+
+
 def is_canonical(name: str) -> bool:
-    """Return True if ``name_of`` returns this spelling of a name."""
-    return name == name_of(service_of(name), version_of(name))
+    """Return True if ``name_of`` returns this spelling for one of Envoy's clusters."""
+    variant = variant_of(name)
+    return variant != GRPC and name == name_of(service_of(name), version_of(name), variant)
 
 
-def name_of(service: ServiceName, version: str = "") -> str:
+def name_of(service: ServiceName, version: str = "", variant: Variant = HTTP1) -> str:
     """Return a service's canonical resource name, as used in wildcard results and references."""
-    name = quote(dotted_name(service), safe="/")
+    name = quote(dotted_name(service), safe="/") + (f":{variant}" if variant else "")
     return name + _VERSION + quote(version) if version else name
 
 

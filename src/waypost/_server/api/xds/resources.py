@@ -1,12 +1,12 @@
 """Encode and cache the listener, route, cluster and endpoint resources of a service.
 
-The listener and cluster depend only on the service name, and the endpoints depend on the instances
-and the split. If the rule allows pinning, each version also has a route and a cluster. Each
+The listener and Envoy's clusters depend only on the service name, and the endpoints depend on the
+instances and the split. If the rule allows pinning, each version also has routes and clusters. Each
 resource is encoded once for all streams and cached until its service changes. Its version is a hash
 of its content, so it is the same on every node.
 
-The resources work with both gRPC and Envoy. Some fields look redundant but are required. For
-example, gRPC rejects a listener without the router filter and skips a locality without a weight.
+Some fields look redundant but are required. For example, gRPC rejects a listener without the router
+filter and skips a locality without a weight.
 
 Updates follow the "make before break" order, so clusters and endpoints are sent before the
 listeners and routes that refer to them.
@@ -25,6 +25,7 @@ import msgspec
 
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.routing import PIN_HEADER, RoutingRule
+from waypost._server.api.xds import policy
 from waypost._server.api.xds.endpoints import (
     HEALTHY,
     Locality,
@@ -35,16 +36,21 @@ from waypost._server.api.xds.endpoints import (
     split_localities,
 )
 from waypost._server.api.xds.names import (
+    GRPC,
+    HTTP1,
+    HTTP2,
     ROUTE_PREFIX,
     is_canonical,
     name_of,
     service_of,
+    variant_of,
     version_of,
 )
-from waypost._server.api.xds.schema import ENUMS, TYPE_PREFIX, Message, encode, pack
+from waypost._server.api.xds.schema import TYPE_PREFIX, Message, encode, pack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
 from waypost.model import Record, Revision, ServiceName
+from waypost.model._limits import STRING_CHARS_MAX
 
 Kind = str
 """The type URL of a resource type."""
@@ -62,27 +68,23 @@ FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
 Omitting a resource from such a response deletes it on the client. Responses for the other types
 contain only the changed resources and cannot delete any.
 """
-CONNECT_TIMEOUT_S: Final = 5
-"""The timeout for connecting to an instance. It matches Envoy's default."""
 _ENDPOINT_CACHE_MAX: Final = 32_768
 """The maximum number of encoded endpoints to cache.
 
 When one instance changes, the cache avoids re-encoding the other instances of the service. The size
 is sufficient for a large catalog.
 """
-_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _MANAGER: Final = (
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 )
 _ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
-_HEALTH_NAMES: Final = {number: name for name, number in ENUMS["HealthStatus"].items()}
 log = logging.getLogger("waypost.api.xds")
-_NAMES_PER_SERVICE_MAX: Final = 64
+_NAMES_PER_SERVICE_MAX: Final = 96
 """The maximum number of cached resources per service.
 
 A client can append any port to a service name, so one service can have a very large number of
-resource names.
+resource names. The limit covers all variants for ``PINNED_MAX`` versions.
 """
 PINNED_MAX: Final = 16
 """The maximum number of versions per service to which a call can be pinned.
@@ -122,6 +124,8 @@ class Assignments(msgspec.Struct, frozen=True):
     whole: tuple[bytes, ...] = ()
     pinned: dict[str, tuple[bytes, ...]] = {}
     """The localities of each version to which a call can be pinned, in the order of the routes."""
+    replicated: frozenset[str] = frozenset()
+    """The versions whose clusters have several endpoints, where "" is the whole service."""
 
 
 _EMPTY: Final = Assignments()
@@ -139,54 +143,49 @@ def encode_resource(
 def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
     manager = {
         "@type": _MANAGER,
-        "rds": {"route_config_name": name_of(service), "config_source": _BY_ADS},
+        "rds": {"route_config_name": name_of(service, "", GRPC), "config_source": _BY_ADS},
         "http_filters": [{"name": "router", "typed_config": {"@type": _ROUTER}}],
     }
     return {"name": name, "api_listener": {"api_listener": manager}}
 
 
 def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
-    cluster = name_of(service)
-    pinned = [_pinned_route(service, version) for version in assignments.pinned]
-    routes = [*pinned, {"match": {"prefix": ""}, "route": {"cluster": cluster}}]
-    # Only the route's name tells for which cluster Envoy has found no instance.
-    routes = [{**each, "name": ROUTE_PREFIX + each["route"]["cluster"]} for each in routes]
-    everything = {"name": cluster, "domains": ["*"], "routes": routes}
+    kinds = policy.GRPC_ROUTES if variant_of(name) == GRPC else policy.ENVOY_ROUTES
+    routes: list[Message] = []
+    for version in (*assignments.pinned, ""):
+        for headers, variant, action in kinds:
+            cluster = name_of(service, version, variant)
+            match = {"prefix": "", "headers": [*_pin_headers(version), *headers]}
+            route = {"cluster": cluster, **action}
+            # Only the route's name tells for which cluster Envoy has found no instance.
+            routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
+    everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}
 
 
-def _pinned_route(service: ServiceName, version: str) -> Message:
+def _pin_headers(version: str) -> list[Message]:
     value = {"safe_regex": {"regex": ".+"}} if version == _UNAVAILABLE else {"exact": version}
-    match = {"prefix": "", "headers": [{"name": PIN_HEADER, "string_match": value}]}
-    return {"match": match, "route": {"cluster": name_of(service, version)}}
+    return [{"name": PIN_HEADER, "string_match": value}] if version else []
 
 
-def _cluster(name: str, service: ServiceName, _: Assignments) -> Message:
+def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
+    version, variant = version_of(name), variant_of(name)
+    if variant == GRPC:
+        endpoints = name_of(service, version)
+        fields: Message = {
+            "lrs_server": {"self": {}},  # Makes gRPC send load reports.
+            **policy.grpc_cluster_policy(has_peers=version in assignments.replicated),
+        }
+    else:
+        # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
+        endpoints = name_of(service, version, variant)
+        fields = policy.envoy_cluster_policy(variant, name_of(service))
     return {
         "name": name,
         "type": "EDS",
-        "eds_cluster_config": {
-            "eds_config": _BY_ADS,
-            "service_name": name_of(service, version_of(name)),
-        },
+        "eds_cluster_config": {"eds_config": _BY_ADS, "service_name": endpoints},
         "lb_policy": "ROUND_ROBIN",
-        "lrs_server": {"self": {}},  # Makes gRPC send load reports. Envoy ignores the field.
-        "connect_timeout": CONNECT_TIMEOUT_S,
-        # Disable Envoy's panic mode, which sends traffic to unhealthy instances when only a few
-        # instances are healthy. The registry already limits mass evictions and falls back to
-        # suspect instances when necessary.
-        "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
-        # Make Envoy connect to the instance with the protocol (HTTP/1 or HTTP/2) that the
-        # downstream client used. This is required for gRPC calls, which need HTTP/2.
-        "typed_extension_protocol_options": {
-            _HTTP_OPTIONS: {
-                "@type": _HTTP_OPTIONS,
-                "use_downstream_protocol_config": {
-                    "http_protocol_options": {},
-                    "http2_protocol_options": {},
-                },
-            }
-        },
+        **fields,
     }
 
 
@@ -203,9 +202,11 @@ def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps
     """Encode the localities of a service, and of each version to which a call can be pinned."""
     endpoints = yield from endpoints_of(records, rule)
     split = None if rule is None else (yield from split_localities(rule, endpoints))
-    whole = yield from _localities(split or (yield from localities_of(endpoints)))
+    usable = split or (yield from localities_of(endpoints))
+    whole = yield from _localities(usable)
+    replicated = {""} if sum(len(each.endpoints) for each in usable) > 1 else set[str]()
     if rule is None or not rule.allows_pinning:
-        return Assignments(whole)
+        return Assignments(whole, replicated=frozenset(replicated))
     by_version: dict[str, list[XdsEndpoint]] = {}
     spares: dict[str, list[XdsEndpoint]] = {}
     for endpoint in endpoints:
@@ -221,7 +222,9 @@ def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps
     listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
     for version in sorted(listed_first[:PINNED_MAX]):
         pinned[version] = yield from _localities((yield from localities_of(by_version[version])))
-    return Assignments(whole, pinned | {_UNAVAILABLE: ()})
+        if len(by_version[version]) > 1:
+            replicated.add(version)
+    return Assignments(whole, pinned | {_UNAVAILABLE: ()}, frozenset(replicated))
 
 
 def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
@@ -246,11 +249,13 @@ def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
 def _endpoint(endpoint: XdsEndpoint) -> bytes:
     """Encode a locality that has only this endpoint."""
     address = {"address": endpoint.host, "port_value": endpoint.port}
-    entry = {
+    entry: dict[str, object] = {
         "endpoint": {"address": {"socket_address": address}},
-        "health_status": _HEALTH_NAMES[endpoint.health],
+        "health_status": "HEALTHY",
         "load_balancing_weight": endpoint.weight,
     }
+    if endpoint.uses_tls:
+        entry["metadata"] = policy.TLS_METADATA
     return encode("LocalityLbEndpoints", {"lb_endpoints": [entry]})
 
 
@@ -284,7 +289,7 @@ class ResourceCache:
         service = service_of(name)
         if self._catalog().service(service) is None or (kind, name) in self._cache.get(service, ()):
             return
-        if self._uses_instances(kind, service) and is_large(self._catalog().rows(service)):
+        if self._uses_instances(kind, name) and is_large(self._catalog().rows(service)):
             before = self._prepared.get(service)
             async with self._preparing:
                 catalog = self._catalog()
@@ -300,16 +305,16 @@ class ResourceCache:
         """Return True if a large service has changed since this resource was prepared."""
         service = service_of(name)
         prepared = self._prepared.get(service)
-        if prepared is None or not self._uses_instances(kind, service):
+        if prepared is None or not self._uses_instances(kind, name):
             return False
         return prepared[0] != self._catalog().service_revision(service)
 
-    def _uses_instances(self, kind: Kind, service: ServiceName) -> bool:
-        """Return True if a service's resources of this type depend on its instances."""
-        if kind in (RDS, CDS):
-            rule = self._catalog().routing(service)
-            return rule is not None and rule.allows_pinning
-        return kind == EDS
+    def _uses_instances(self, kind: Kind, name: str) -> bool:
+        """Return True if a resource, or the set of clusters, depends on the instances."""
+        if kind == EDS or (kind == CDS and variant_of(name) == GRPC):
+            return True
+        rule = self._catalog().routing(service_of(name))
+        return kind != LDS and rule is not None and rule.allows_pinning
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
@@ -331,7 +336,7 @@ class ResourceCache:
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
         if found is None:
-            found = encode_resource(kind, name, service, self._assignments(kind, service))
+            found = encode_resource(kind, name, service, self._assignments(kind, name))
             if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
                 cached[kind, name] = found
         return found
@@ -341,9 +346,9 @@ class ResourceCache:
         service = service_of(name)
         return bool(service and self._missing_sites(service))
 
-    def _assignments(self, kind: Kind, service: ServiceName) -> Assignments:
-        catalog = self._catalog()
-        if catalog.service(service) is None or not self._uses_instances(kind, service):
+    def _assignments(self, kind: Kind, name: str) -> Assignments:
+        catalog, service = self._catalog(), service_of(name)
+        if catalog.service(service) is None or not self._uses_instances(kind, name):
             return _EMPTY
         if service in self._prepared and is_large(catalog.rows(service)):
             return self._prepared[service][1]
@@ -354,16 +359,22 @@ class ResourceCache:
             self._current[service] = at_once(assignments_of(records, catalog.routing(service)))
         return self._current[service]
 
-    def pinned_names(self, service: ServiceName) -> list[str]:
-        """Return the names of the clusters that receive a service's pinned calls."""
-        return [name_of(service, version) for version in self._assignments(CDS, service).pinned]
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        if not self.lists(name := name_of(service)):
+            return []
+        versions = "", *self._assignments(CDS, name).pinned
+        names = [name_of(service, each, variant) for each in versions for variant in (HTTP1, HTTP2)]
+        return names[1:]
 
     def lists(self, name: str) -> bool:
         """Return True if the name is the canonical name of a cluster that has instances."""
         service, version = service_of(name), version_of(name)
         catalog = self._catalog()
-        is_known = is_canonical(name) and catalog.service(service) is not None
-        if version and version not in self._assignments(CDS, service).pinned:
+        # Envoy would request the endpoints of an overlong name, which would end its stream.
+        is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
+        is_known = is_valid and catalog.service(service) is not None
+        if version and version not in self._assignments(CDS, name).pinned:
             return False
         # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
         # a separate service.
@@ -424,9 +435,9 @@ class FilteredResources:
             return encode_resource(kind, name, service)
         return self._whole.find(kind, name)
 
-    def pinned_names(self, service: ServiceName) -> list[str]:
-        """Return the names of the clusters that receive a service's pinned calls."""
-        return self._whole.pinned_names(service) if self._catalog().shows(service) else []
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
+        return self._whole.further_clusters(service) if self._catalog().shows(service) else []
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the endpoints are unknown until a remote site has been copied."""

@@ -4,8 +4,8 @@ The generated classes are not used, because their only distribution (``xds-proto
 files of ``opentelemetry-proto`` and ``googleapis-common-protos``. The tables list only the fields
 that the server sends, and a test compares them with Envoy's definitions.
 
-Values differ from the YAML in two ways. A duration is a number of seconds, and ``@type`` has no
-``type.googleapis.com/`` prefix.
+Values differ from the YAML in three ways. A duration is a number of seconds, ``@type`` has no
+``type.googleapis.com/`` prefix, and a ``Struct`` is spelled out like any other message.
 
 See Envoy's v3 API, and protobuf.dev/programming-guides/json.
 """
@@ -35,10 +35,24 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
     "VirtualHost": {1: "string name", 2: "repeated string domains", 3: "repeated Route routes"},
     "Route": {1: "RouteMatch match", 2: "RouteAction route", 14: "string name"},
     "RouteMatch": {1: "string prefix", 6: "repeated HeaderMatcher headers"},
-    "HeaderMatcher": {1: "string name", 13: "StringMatcher string_match"},
-    "StringMatcher": {1: "string exact", 5: "RegexMatcher safe_regex"},
+    "HeaderMatcher": {1: "string name", 7: "bool present_match", 13: "StringMatcher string_match"},
+    "StringMatcher": {1: "string exact", 2: "string prefix", 5: "RegexMatcher safe_regex"},
     "RegexMatcher": {2: "string regex"},
-    "RouteAction": {1: "string cluster"},
+    "RouteAction": {
+        1: "string cluster",
+        8: "Duration timeout",
+        9: "RetryPolicy retry_policy",
+        25: "repeated UpgradeConfig upgrade_configs",
+    },
+    "RetryPolicy": {
+        1: "string retry_on",
+        2: "UInt32Value num_retries",
+        5: "repeated RetryHostPredicate retry_host_predicate",
+        6: "int64 host_selection_retry_max_attempts",
+    },
+    "RetryHostPredicate": {1: "string name", 3: "Any typed_config"},
+    "PreviousHostsPredicate": {},
+    "UpgradeConfig": {1: "string upgrade_type"},
     # Clusters
     "Cluster": {
         1: "string name",
@@ -46,18 +60,51 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
         3: "EdsClusterConfig eds_cluster_config",
         4: "Duration connect_timeout",
         6: "LbPolicy lb_policy",
-        27: "CommonLbConfig common_lb_config",
+        10: "CircuitBreakers circuit_breakers",
+        19: "OutlierDetection outlier_detection",
         36: "map Any typed_extension_protocol_options",
         42: "ConfigSource lrs_server",
+        43: "repeated TransportSocketMatch transport_socket_matches",
     },
     "EdsClusterConfig": {1: "ConfigSource eds_config", 2: "string service_name"},
-    "CommonLbConfig": {1: "Percent healthy_panic_threshold"},
-    "Percent": {1: "double value"},
-    "HttpProtocolOptions": {4: "UseDownstreamHttpConfig use_downstream_protocol_config"},
-    "UseDownstreamHttpConfig": {
-        1: "Empty http_protocol_options",
-        2: "Empty http2_protocol_options",
+    "CircuitBreakers": {1: "repeated Thresholds thresholds"},
+    "Thresholds": {
+        2: "UInt32Value max_connections",
+        3: "UInt32Value max_pending_requests",
+        4: "UInt32Value max_requests",
+        8: "RetryBudget retry_budget",
     },
+    "RetryBudget": {1: "Percent budget_percent", 2: "UInt32Value min_retry_concurrency"},
+    "Percent": {1: "double value"},
+    "OutlierDetection": {
+        2: "Duration interval",
+        3: "Duration base_ejection_time",
+        4: "UInt32Value max_ejection_percent",
+        5: "UInt32Value enforcing_consecutive_5xx",
+        6: "UInt32Value enforcing_success_rate",
+        12: "bool split_external_local_origin_errors",
+        13: "UInt32Value consecutive_local_origin_failure",
+        15: "UInt32Value enforcing_local_origin_success_rate",
+        16: "UInt32Value failure_percentage_threshold",
+        17: "UInt32Value enforcing_failure_percentage",
+        19: "UInt32Value failure_percentage_minimum_hosts",
+        20: "UInt32Value failure_percentage_request_volume",
+        21: "Duration max_ejection_time",
+        25: "BoolValue always_eject_one_host",
+    },
+    "HttpProtocolOptions": {
+        1: "core.HttpProtocolOptions common_http_protocol_options",
+        3: "ExplicitHttpConfig explicit_http_config",
+    },
+    "core.HttpProtocolOptions": {1: "Duration idle_timeout"},
+    "ExplicitHttpConfig": {1: "Empty http_protocol_options", 2: "Empty http2_protocol_options"},
+    "TransportSocketMatch": {
+        1: "string name",
+        2: "Struct match",
+        3: "TransportSocket transport_socket",
+    },
+    "TransportSocket": {1: "string name", 3: "Any typed_config"},
+    "UpstreamTlsContext": {2: "string sni"},
     # Endpoints
     "ClusterLoadAssignment": {
         1: "string cluster_name",
@@ -72,21 +119,28 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
     "LbEndpoint": {
         1: "Endpoint endpoint",
         2: "HealthStatus health_status",
+        3: "Metadata metadata",
         4: "UInt32Value load_balancing_weight",
     },
+    "Metadata": {1: "map Struct filter_metadata"},
+    "Struct": {1: "map Value fields"},
+    "Value": {4: "bool bool_value"},
     "Endpoint": {1: "Address address"},
     "Address": {1: "SocketAddress socket_address"},
     "SocketAddress": {2: "string address", 3: "uint32 port_value"},
     # Load reports
     "LoadStatsResponse": {2: "Duration load_reporting_interval", 4: "bool send_all_clusters"},
 }
-"""The fields that the server sends, by message and field number."""
+"""The fields that the server sends, by message and field number.
+
+A name with a dot has a prefix that tells the message from another one with the same name.
+"""
 
 ENUMS: Final[dict[str, dict[str, int]]] = {
     "ApiVersion": {"V3": 2},
     "DiscoveryType": {"EDS": 3},
     "LbPolicy": {"ROUND_ROBIN": 0},
-    "HealthStatus": {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3},
+    "HealthStatus": {"HEALTHY": 1},
 }
 """The enum values that the server sends."""
 
@@ -138,6 +192,7 @@ _BUILT_IN: Final[dict[str, _Encoder]] = {
     "string": _string,
     "bool": protobuf.chosen,
     "uint32": protobuf.chosen,
+    "int64": protobuf.chosen,
     "double": protobuf.double,
     "BoolValue": _wrapped,
     "UInt32Value": _wrapped,

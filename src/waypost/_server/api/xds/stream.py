@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
+from waypost._server.api.xds.names import is_canonical, name_of, service_of
 from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
@@ -83,8 +83,8 @@ class Source(Protocol):
         """Return the names of the services that a wildcard subscription includes."""
         ...
 
-    def pinned_names(self, service: ServiceName) -> list[str]:
-        """Return the names of the clusters that receive a service's pinned calls."""
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        """Return the names of Envoy's clusters for a service, except for the plain name."""
         ...
 
 
@@ -115,8 +115,8 @@ class Subscription(Generic[_Sent]):
 
     __slots__ = (
         "_by_service",
+        "_further",
         "_inherited",
-        "_pinned",
         "_postponed",
         "_retired",
         "_unlisted",
@@ -158,10 +158,10 @@ class Subscription(Generic[_Sent]):
 
         They wait for the next pass, because constant changes would keep this one from ending.
         """
-        self._pinned: dict[ServiceName, list[str]] = {}
-        """The clusters of single versions that a wildcard subscription includes, by service."""
+        self._further: dict[ServiceName, list[str]] = {}
+        """The further clusters that a wildcard subscription includes, by service."""
         self._retired: dict[str, None] = {}
-        """The clusters of single versions to remove once the client's routes no longer use them."""
+        """The further clusters to remove once the client's routes no longer use them."""
         self.delays_routes = False
         """True if the client has not acknowledged a new cluster to which the routes refer."""
 
@@ -299,16 +299,16 @@ class Subscription(Generic[_Sent]):
         if name in self.names and self.names[name] is None:
             service = self.names[name] = service_of(name)
             self._by_service.setdefault(service, {})[name] = None
-        if self.lists_all and not version_of(name):
-            self._list_pinned(source, service_of(name))
+        if self.lists_all and ":" not in name:
+            self._list_further(source, service_of(name))
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
 
-    def _list_pinned(self, source: Source, service: ServiceName) -> None:
-        before = self._pinned.pop(service, ())
-        if current := source.pinned_names(service):
-            self._pinned[service] = current
+    def _list_further(self, source: Source, service: ServiceName) -> None:
+        before = self._further.pop(service, ())
+        if current := source.further_clusters(service):
+            self._further[service] = current
         self._retired.update((name, None) for name in before if name not in current)
         for name in current:
             if name not in before:

@@ -35,7 +35,7 @@ class FakeResources:
         is_known = is_canonical(name) and service_of(name) in self.services
         return is_known and version_of(name) in ("", *self.pinned)
 
-    def pinned_names(self, service: str) -> list[str]:
+    def further_clusters(self, service: str) -> list[str]:
         return [name_of(service, each) for each in self.pinned if service in self.services]
 
     def names(self) -> list[str]:

@@ -92,7 +92,7 @@ def test_each_usable_version_has_its_own_locality() -> None:
         for locality in at_once(localities_of(at_once(endpoints_of(records))))
     }
 
-    assert received == {"1": ["1", "2"], "2-weight-5": ["3"], "": ["4"]}
+    assert received == {"1": ["1"], "2-weight-5": ["3"]}
 
 
 def test_missing_weight_is_the_mean_and_fractions_are_scaled() -> None:
@@ -137,7 +137,7 @@ def test_localities_are_valid_for_every_client(records: list[Record], rng: rando
     assert all(endpoint.weight >= 1 for endpoint in received)
     assert sum(locality.weight for locality in localities) < 2**32
     usable = {(numeric(r.instance.host), r.instance.port) for r in resolvable(records)}
-    healthy = {(e.host, e.port) for e in received if e.health == HEALTHY}
+    healthy = {(e.host, e.port) for e in received}
     assert healthy == {(host, port) for host, port in usable if host}
 
     shuffled = rng.sample(records, len(records))

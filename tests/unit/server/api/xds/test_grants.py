@@ -66,7 +66,7 @@ def test_client_sees_only_the_services_of_its_grants(
     stream = Stream(registry, SOTW, metadata)
 
     stream.request(CDS)
-    assert clusters(stream.receive()) == ["pay"]
+    assert clusters(stream.receive()) == ["pay", "pay:h2"]
     stream.request(EDS, "pay")
     received = stream.receive()
     assert ports(received) == {82}

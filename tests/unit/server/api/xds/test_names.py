@@ -10,6 +10,8 @@ from waypost._server.api.xds.names import name_of, service_of
     [
         ("orders", "orders"),
         ("orders:8080", "orders"),
+        ("orders:h2", "orders"),
+        ("orders:grpc:v=2", "orders"),
         ("Orders", "orders"),
         ("orders.team-a", "team-a/orders"),
         ("team-a/orders", "team-a/orders"),

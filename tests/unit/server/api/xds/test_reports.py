@@ -321,10 +321,10 @@ def test_flood_leaves_room_for_other_tenants_and_ends_with_the_second() -> None:
 
 def test_resources_ask_for_load_reports_and_name_the_cluster_in_each_route() -> None:
     cluster, routes = (
-        any_pb2.Any.FromString(encode_resource(kind, "orders", "orders").body).value
-        for kind in (CDS, RDS)
+        any_pb2.Any.FromString(encode_resource(kind, name, "orders").body).value
+        for kind, name in ((CDS, "orders:grpc"), (RDS, "orders"))
     )
 
     assert cluster_pb2.Cluster.FromString(cluster).lrs_server.HasField("self")
     (host,) = route_pb2.RouteConfiguration.FromString(routes).virtual_hosts
-    assert {route.name for route in host.routes} == {"waypost:orders"}
+    assert {route.name for route in host.routes} == {"waypost:orders", "waypost:orders:h2"}

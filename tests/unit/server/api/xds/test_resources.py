@@ -60,31 +60,31 @@ def test_listener_has_routes_and_the_router_filter() -> None:
 
     assert listener.name == "orders.team-a:80"
     assert listener.api_listener.api_listener.Unpack(manager)
-    assert manager.rds.route_config_name == "orders.team-a"
+    assert manager.rds.route_config_name == "orders.team-a:grpc"
     assert manager.rds.config_source.HasField("ads")
     assert [each.name for each in manager.http_filters] == ["router"]
 
 
 def test_default_route_leads_to_the_cluster() -> None:
-    (host,) = read(RDS, "orders.team-a", "team-a/orders").virtual_hosts
+    (host,) = read(RDS, "orders.team-a:grpc", "team-a/orders").virtual_hosts
 
     assert list(host.domains) == ["*"]
     (route,) = host.routes
     assert route.match.prefix == ""
     assert route.match.HasField("prefix")
-    assert route.route.cluster == "orders.team-a"
+    assert route.route.cluster == "orders.team-a:grpc"
 
 
-def test_cluster_gets_its_endpoints_over_ads() -> None:
-    cluster = read(CDS, "orders.team-a", "team-a/orders")
+@pytest.mark.parametrize(("variant", "endpoints"), [("", ""), (":h2", ":h2"), (":grpc", "")])
+def test_cluster_gets_its_endpoints_over_ads(variant: str, endpoints: str) -> None:
+    cluster = read(CDS, f"orders.team-a{variant}", "team-a/orders")
 
     assert cluster.type == cluster_pb2.Cluster.EDS
-    assert cluster.eds_cluster_config.service_name == "orders.team-a"
+    assert cluster.eds_cluster_config.service_name == f"orders.team-a{endpoints}"
     assert cluster.eds_cluster_config.eds_config.HasField("ads")
-    assert cluster.common_lb_config.healthy_panic_threshold.value == 0
 
 
-def test_endpoints_have_addresses_health_and_weights() -> None:
+def test_only_usable_endpoints_are_sent_with_addresses_and_weights() -> None:
     assignment = read(EDS)
 
     north, south = assignment.endpoints
@@ -101,7 +101,7 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
         for locality in assignment.endpoints
         for each in locality.lb_endpoints
     ]
-    assert received == [("10.0.0.1", 8080, 1, 2), ("10.0.0.2", 8080, 3, 2), ("::1", 8080, 1, 3)]
+    assert received == [("10.0.0.1", 8080, 1, 2), ("::1", 8080, 1, 3)]
 
 
 def test_instance_without_zone_has_an_empty_locality() -> None:

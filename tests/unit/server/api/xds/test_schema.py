@@ -25,6 +25,8 @@ ROOTS = {
         "extensions.filters.network.http_connection_manager.v3.http_connection_manager"
     ),
     "LoadStatsResponse": "service.load_stats.v3.lrs",
+    "PreviousHostsPredicate": "extensions.retry.host.previous_hosts.v3.previous_hosts",
+    "UpstreamTlsContext": "extensions.transport_sockets.tls.v3.tls",
     "Router": "extensions.filters.http.router.v3.router",
     "HttpProtocolOptions": "extensions.upstreams.http.v3.http_protocol_options",
 }
@@ -41,21 +43,21 @@ def declaration_of(field: Any) -> str:
         field.TYPE_STRING: "string",
         field.TYPE_BOOL: "bool",
         field.TYPE_UINT32: "uint32",
+        field.TYPE_INT64: "int64",
         field.TYPE_DOUBLE: "double",
     }
     named = field.message_type or field.enum_type
     return f"{label}{named.name if named else scalars[field.type]} {name}"
 
 
-def compare(descriptor: Any) -> Iterator[str]:
+def compare(table: str, descriptor: Any) -> Iterator[str]:
     """Compare a message and the types that it uses with the tables, and yield their names."""
-    yield descriptor.name
-    for number, declaration in FIELDS[descriptor.name].items():
+    yield table
+    for number, declaration in FIELDS[table].items():
         field = descriptor.fields_by_number[number]
         kind = declaration.split()[-2]
-        if kind == "Empty":
-            declaration = declaration.replace(kind, field.message_type.name)  # noqa: PLW2901
-        assert declaration == declaration_of(field)
+        real_kind = field.message_type.name if kind == "Empty" else kind.rpartition(".")[2]
+        assert declaration.replace(f"{kind} ", f"{real_kind} ") == declaration_of(field)
         if field.enum_type:
             values = field.enum_type.values_by_name
             assert ENUMS[kind] == {name: values[name].number for name in ENUMS[kind]}
@@ -63,13 +65,14 @@ def compare(descriptor: Any) -> Iterator[str]:
         elif kind in FIELDS and kind != "Empty":
             if declaration.startswith("map "):
                 field = field.message_type.fields_by_name["value"]
-            yield from compare(field.message_type)
+            yield from compare(kind, field.message_type)
 
 
 def test_tables_match_envoys_definitions() -> None:
     compared = {"Empty"}
     for name, module in ROOTS.items():
-        compared.update(compare(getattr(import_module(f"envoy.{module}_pb2"), name).DESCRIPTOR))
+        generated = getattr(import_module(f"envoy.{module}_pb2"), name)
+        compared.update(compare(name, generated.DESCRIPTOR))
 
     assert compared == {*FIELDS, *ENUMS}
 
@@ -102,13 +105,13 @@ def test_request_tables_match_envoys_definitions() -> None:
 def test_fractions_survive_encoding() -> None:
     fields = {
         "connect_timeout": 1.025,
-        "common_lb_config": {"healthy_panic_threshold": {"value": 12.5}},
+        "circuit_breakers": {"thresholds": [{"retry_budget": {"budget_percent": {"value": 12.5}}}]},
     }
 
     cluster = cluster_pb2.Cluster.FromString(encode("Cluster", fields))
 
     assert cluster.connect_timeout.ToMilliseconds() == 1_025
-    assert cluster.common_lb_config.healthy_panic_threshold.value == 12.5
+    assert cluster.circuit_breakers.thresholds[0].retry_budget.budget_percent.value == 12.5
 
 
 def test_server_needs_no_generated_classes() -> None:

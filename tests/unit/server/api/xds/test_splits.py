@@ -86,12 +86,14 @@ async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int)
             assignment = decoded(endpoint_pb2.ClusterLoadAssignment, cache.find(EDS, PINNED))
             endpoints = [each for place in assignment.endpoints for each in place.lb_endpoints]
             remainders = {each.endpoint.address.socket_address.port_value % 2 for each in endpoints}
-            return [route.route.cluster for route in host.routes], remainders
+            return list(dict.fromkeys(each.route.cluster for each in host.routes)), remainders
 
-        routes = ["orders:v=1", PINNED, "orders:v=unavailable", "orders"]
+        versions = ":v=1", ":v=2", ":v=unavailable", ""
+        routes = [f"orders{variant}{version}" for version in versions for variant in (":h2", "")]
         assert await seen(RoutingRule({"1": 100}, allows_pinning=True)) == (routes, {0})
         assert cache.lists(PINNED)
-        assert await seen(RoutingRule({"1": 100})) == (["orders"], {1})
+        assert {"orders", *cache.further_clusters("orders")} == set(routes)
+        assert await seen(RoutingRule({"1": 100})) == (["orders:h2", "orders"], {1})
         assert not cache.lists(PINNED)
 
 
@@ -114,5 +116,5 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
             routed = client.have[RDS]["orders"].removeprefix("only")
             assert not routed or f"orders:v={routed}" in client.have[CDS]
             client.serve()
-        assert set(client.have[CDS]) == {"orders", *resources.pinned_names("orders")}
+        assert set(client.have[CDS]) == {"orders", *resources.further_clusters("orders")}
         assert client.have[RDS]["orders"] == "only" + "".join(pinned)
