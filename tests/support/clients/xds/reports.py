@@ -26,7 +26,7 @@ def entry(
     duration = {"seconds": ms // 1000, "nanos": ms % 1000 * 10**6}
     common = {"access_log_type": kind, "upstream_cluster": cluster, "duration": duration, **more}
     if cluster:
-        address = {"address": "10.0.0.1", "port_value": port}
+        address = {"address": "127.1.0.1", "port_value": port}
         common["upstream_remote_address"] = {"socket_address": address}
     if flag:
         common["response_flags"] = {flag: True}

@@ -31,7 +31,12 @@ from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED
 from waypost._protocol.traffic import TrafficReport, bucket_of
 from waypost._server.api.xds.messages import client_of, parse
 from waypost._server.api.xds.names import ROUTE_PREFIX, service_of, version_of
-from waypost._server.api.xds.report_reader import STEP_COST, AddressesOf, ReportReader
+from waypost._server.api.xds.report_reader import (
+    CHARS_PER_ENTRY,
+    STEP_COST,
+    AddressesOf,
+    ReportReader,
+)
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -100,10 +105,12 @@ class AccessLogs(ReportReader):
             key = common.upstream_cluster, common.upstream_remote_address
             if key not in targets:
                 targets[key] = yield from _uncharged(self._find(*key))
-                cost += _LOOKUP_COST
+                cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
             kind, target = common.access_log_type, targets[key]
             if kind == _DOWNSTREAM_END:
                 self._count_call(target, common, entry.response)
+                if target is None:
+                    cost += _LOOKUP_COST + len(common.route_name) // CHARS_PER_ENTRY
             elif target is not None and target[1]:
                 if kind == _UPSTREAM_END:
                     self._count_attempt(target, common, entry.response)

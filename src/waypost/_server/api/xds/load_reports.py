@@ -14,7 +14,7 @@ from typing import Any, Final
 from waypost._protocol.statuses import UNKNOWN
 from waypost._server.api.xds.messages import client_of, parse
 from waypost._server.api.xds.names import service_of, version_in, version_of
-from waypost._server.api.xds.report_reader import STEP_COST, ReportReader
+from waypost._server.api.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
 from waypost._server.api.xds.schema import encode
 from waypost.errors import Invalid
 from waypost.model import ServiceName
@@ -58,7 +58,7 @@ class LoadReports(ReportReader):
                     if (cost := cost + _ITEM_COST) >= STEP_COST:
                         yield cost
                         cost = 0
-            if (cost := cost + _ITEM_COST) >= STEP_COST:
+            if (cost := cost + _ITEM_COST + len(name) // CHARS_PER_ENTRY) >= STEP_COST:
                 yield cost
                 cost = 0
         yield cost

@@ -12,6 +12,8 @@ from waypost.model import ServiceName
 
 STEP_COST: Final = 32
 """The cost at which a step ends. The step then takes about 0.15 ms, and its overhead is small."""
+CHARS_PER_ENTRY: Final = 16
+"""The length of a percent-encoded name that takes as long to decode as an entry takes to read."""
 
 AddressesOf = Callable[[ServiceName], Steps[ServiceAddresses] | None]
 """A function that finds a service's addresses, or returns None if the client may not see them."""

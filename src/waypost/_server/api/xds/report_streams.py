@@ -4,11 +4,15 @@ The tenants share a budget for each second. A stream whose tenant has used its s
 until the next second, so the client's buffer fills and the client drops the excess. The figures are
 then marked as partial. They are not scaled up, because a rollout would take one sampled failure for
 many.
+
+A gRPC client drops nothing, so its reports would wait and become old. Its interval therefore grows
+with the number of its tenant's streams, which keeps them within the budget.
 """
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from math import floor
 from typing import Final, cast
 
@@ -19,15 +23,17 @@ from waypost._protocol.traffic import REPORT_BYTES_MAX
 from waypost._server.api.xds.access_logs import AccessLogs
 from waypost._server.api.xds.load_reports import LoadReports
 from waypost._server.api.xds.report_reader import ReportReader
+from waypost._server.api.xds.streams import STREAMS_MAX
 from waypost._server.catalog.permissions import may_request
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.addresses import ServiceAddresses
+from waypost._server.features.traffic.reports import INTERVAL_S_MAX
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.runtime.chunking import Steps, pause
-from waypost._server.tenants import SharedLimit
-from waypost.errors import Denied, Invalid, Overloaded
+from waypost._server.tenants import SharedLimit, tenant_of
+from waypost.errors import Denied, Invalid, Overloaded, Unavailable
 from waypost.model import ServiceName
 
 REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
@@ -35,15 +41,19 @@ REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
     ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats"): LoadReports,
 }
 """The gRPC services and methods for reports, with the reader of each."""
-ENTRIES_PER_S: Final = 40_000
-"""The budget of all tenants, in log entries. It takes about a fifth of a core.
+ENTRIES_PER_S: Final = 48_000
+"""The budget of all tenants, in log entries. It takes about a third of a core.
 
-One tenant's half is enough for the logs of about 4,000 requests per second.
+One tenant's half is enough for the logs of about 5,000 requests per second.
 """
-_MESSAGE_COST: Final = 50
+_MESSAGE_COST: Final = 80
 """The number of entries that take as long to read as receiving a small message."""
 _BYTES_PER_ENTRY: Final = 1_024
 """The number of bytes that can be decrypted, received and parsed in the time of one entry."""
+_LOAD_REPORTS_PER_S: Final = 150
+"""The rate that the clients of one tenant are asked for. It takes about half of their share."""
+_LEEWAY: Final = 1.3
+"""The factor by which a client's interval may be off. The store waits that long for a report."""
 _COUNTERS_MAX: Final = 1_000
 """The number of counters at which a stream reports early, so that reporting fits in a slice."""
 
@@ -52,11 +62,31 @@ log = logging.getLogger("waypost.api.xds")
 
 
 class ReportBudget:
-    """The entries that each account has had read in the current second."""
+    """The open streams of each account, and the work that they have caused in this second."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._second, self._spent = 0, SharedLimit(ENTRIES_PER_S)
+        self._streams = SharedLimit(STREAMS_MAX)
+
+    @contextlib.contextmanager
+    def opened(self, account: str) -> Generator[None]:
+        """Count a stream during a ``with`` block, or raise ``Overloaded``."""
+        if self._streams.total >= STREAMS_MAX:
+            raise Overloaded(
+                f"This node has reached its limit of {STREAMS_MAX} streams of reports. Try another "
+                "node."
+            )
+        self._streams.add(account)
+        try:
+            yield
+        finally:
+            self._streams.add(account, -1)
+
+    def shortest_interval_s(self, account: str) -> float:
+        """Return the interval at which all clients of an account's tenant can send reports."""
+        streams = self._streams.held_by_tenant(tenant_of(account))
+        return min(streams / _LOAD_REPORTS_PER_S, INTERVAL_S_MAX)
 
     def take(self, account: str, cost: int) -> bool:
         """Charge an account, and return True unless it had already used its share."""
@@ -92,12 +122,14 @@ class ReportStream:
         """The start of the period of the next report, or None while nothing has been counted."""
         self._has_counts = asyncio.Event()
         self._is_partial = False
+        self._requested_s: float | None = None
+        """The interval that the client was asked for, or None if it chooses its own."""
 
     async def run(self, context: _Context) -> None:
         """Read the stream until the client closes it."""
         await context.send_initial_metadata(())
-        # The interval never changes, because grpc-go reads only the first response.
-        if request := self._reader.request(self._traffic.shortest_s):
+        if request := self._reader.request(interval_s := self._wanted_interval_s()):
+            self._requested_s = interval_s
             await context.write(request)
         try:
             async with asyncio.TaskGroup() as group:
@@ -105,9 +137,23 @@ class ReportStream:
                 while isinstance(data := cast("object", await context.read()), bytes):
                     await self._receive(data)
                     del data  # An idle stream must not hold its last message.
+                    self._check_interval()
                 reporting.cancel()
         finally:
             self._report()
+
+    def _wanted_interval_s(self) -> float:
+        usual_s = self._traffic.interval_ms / 1000 or INTERVAL_S_MAX
+        return max(usual_s, self._budget.shortest_interval_s(self._client_info.account))
+
+    def _check_interval(self) -> None:
+        """End the stream if its interval must change, as grpc-go reads only the first response."""
+        if (requested_s := self._requested_s) is None:
+            return
+        # The store does not wait for the start of a longer period.
+        self._is_partial |= requested_s > _LEEWAY * self._traffic.interval_ms / 1000
+        if not 1 / _LEEWAY <= requested_s / self._wanted_interval_s() <= _LEEWAY:
+            raise Unavailable("The interval between load reports has changed. Reconnect.")
 
     async def _receive(self, data: bytes) -> None:
         budget, account, size = self._budget, self._client_info.account, len(data)

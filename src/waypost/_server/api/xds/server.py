@@ -152,7 +152,6 @@ class XdsServer:
         self._features = features
         self._registry = registry = features.registry
         self._report_budget = ReportBudget(asyncio.get_running_loop().time)
-        self._report_streams = 0
         self._host = host
         self.streams = XdsStreams(registry.unfiltered)
         self.mode: AuthMode = "open"
@@ -228,20 +227,12 @@ class XdsServer:
     ) -> None:
         async with _ending_with_status(context):
             with self.admitted(context, is_behind_front, "xDS report streams") as admitted:
-                if self._report_streams >= STREAMS_MAX:
-                    raise Overloaded(
-                        f"This node has reached its limit of {STREAMS_MAX} streams of reports. "
-                        "Try another node."
-                    )
                 principal, client_info = admitted
                 ACCOUNT.set(client_info.account)
                 check = partial(self.check_principal, principal)
                 stream = ReportStream(kind, self._features, self._report_budget, admitted, check)
-                self._report_streams += 1
-                try:
+                with self._report_budget.opened(client_info.account):
                     await stream.run(context)
-                finally:
-                    self._report_streams -= 1
 
     async def stop(self) -> None:
         """Stop accepting streams and close the open streams, so that clients fail over."""

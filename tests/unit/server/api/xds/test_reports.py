@@ -41,7 +41,6 @@ from waypost._protocol.traffic import (
 )
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds import report_streams
-from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.report_streams import ENTRIES_PER_S, ReportBudget
 from waypost._server.api.xds.resources import CDS, RDS, encode_resource
 
@@ -79,8 +78,8 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
         running_server(xds_port=0) as server,
         grpc.aio.insecure_channel(server.addresses["xds"]) as channel,
     ):
-        await server.register("orders", "old", version="1", host="10.0.0.1", port=81)
-        await server.register("orders", "new", version="2", host="10.0.0.1", port=82)
+        await server.register("orders", "old", version="1", host="127.1.0.1", port=81)
+        await server.register("orders", "new", version="2", host="127.1.0.1", port=82)
         node, store = Node(server, channel), server.features.traffic.report
 
         def record(identity: str, report: TrafficReport) -> None:
@@ -224,6 +223,25 @@ async def test_load_report_is_counted_by_version_while_the_stream_is_open(node: 
     stream.cancel()
 
 
+async def test_interval_of_load_reports_grows_with_the_number_of_clients(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report_streams, "_LOAD_REPORTS_PER_S", 0.2)
+    streams, intervals_s = list[Any](), list[int]()
+    for _ in range(4):
+        streams.append(stream := node.open(LOAD_REPORTS))
+        request = lrs_pb2.LoadStatsResponse.FromString(await stream.read())
+        intervals_s.append(request.load_reporting_interval.seconds)
+
+    await streams[0].write(load_report({"orders": [locality("1", 1)]}))
+
+    assert intervals_s == [5, 10, 15, 15]
+    assert await streams[0].code() == grpc.StatusCode.UNAVAILABLE
+    assert node.reports.pop().calls == {"orders": CallCounts(answered=1)}
+    for stream in streams:
+        stream.cancel()
+
+
 async def test_logs_are_reported_regularly_while_the_stream_is_open(node: Node) -> None:
     node.traffic.shortest_s, stream = 0.01, node.open(ACCESS_LOGS)
 
@@ -255,7 +273,7 @@ async def test_malformed_header_of_a_provider_does_not_hide_the_other_entries(no
 
 @pytest.mark.parametrize("method", [ACCESS_LOGS, LOAD_REPORTS], ids=["ALS", "LRS"])
 async def test_reports_need_a_token_and_the_right_to_resolve(node: Node, method: str) -> None:
-    await node.server.register("pay", "p", version="1", host="10.0.0.1", port=81)
+    await node.server.register("pay", "p", version="1", host="127.1.0.1", port=81)
     await enforce(node.server, {"web": Grants(resolve=("pay",))})
     names = ("orders", "pay")
     message = load_report({name: [locality("1", 1)] for name in names})
@@ -282,7 +300,7 @@ async def test_revoked_client_cannot_go_on_reporting(node: Node) -> None:
 
 
 async def test_number_of_streams_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(xds_server, "STREAMS_MAX", 1)
+    monkeypatch.setattr(report_streams, "STREAMS_MAX", 1)
     first = node.open(ACCESS_LOGS)
     await first.initial_metadata()
 
