@@ -12,6 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
 
+import yaml
+
 from tests.support.clients.program import Program
 from tests.support.downloads import cached, go_program, java_class_path, node_command
 from tests.support.ports import free_ports
@@ -172,6 +174,25 @@ class DocumentedEnvoy(_Envoy):
             configuration = configuration.replace(written, used)
         configuration += f"admin: {json.dumps(_address_of(f'127.0.0.1:{admin}'))}\n"
         super().__init__(directory, configuration, port, admin)
+
+
+class SecuredDocumentedEnvoy(_Envoy):
+    """Envoy with the documented configuration, TLS and a token. ``listeners`` are added to it."""
+
+    def __init__(
+        self, directory: Path, nodes: list[str], ca: Path, token: str, *listeners: object
+    ) -> None:
+        port, admin = free_ports(2)
+        page = (HERE.parents[3] / "docs/reference/apis/xds.md").read_text()
+        configuration = yaml.safe_load(page.split("```yaml\n")[1].split("```")[0])
+        resources = configuration["static_resources"]
+        resources["listeners"][0] |= _address_of(f"127.0.0.1:{port}")
+        resources["listeners"] += listeners
+        (locality,) = resources["clusters"][0]["load_assignment"]["endpoints"]
+        locality["lb_endpoints"] = [{"endpoint": _address_of(node)} for node in nodes]
+        configuration["admin"] = _address_of(f"127.0.0.1:{admin}")
+        _secure(configuration, ca, token)
+        super().__init__(directory, json.dumps(configuration), port, admin)
 
 
 def envoy_program() -> Path:

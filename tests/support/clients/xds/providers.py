@@ -1,6 +1,8 @@
 """Providers that respond with their own name, over gRPC and HTTP."""
 
+import itertools
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -14,8 +16,22 @@ class Provider:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        response = name.encode()
-        handler = grpc.unary_unary_rpc_method_handler(lambda _request, _context: response)
+        self.delay_s = 0.0
+        self.fails_every = 0
+        """If positive, every call with a multiple of this number gets 503 or ``UNAVAILABLE``."""
+        response, numbers = name.encode(), itertools.count(1)
+
+        def succeeds() -> bool:
+            if self.delay_s:
+                time.sleep(self.delay_s)
+            return not self.fails_every or next(numbers) % self.fails_every > 0
+
+        def respond(_: bytes, context: grpc.ServicerContext) -> bytes:
+            if not succeeds():
+                context.abort(grpc.StatusCode.UNAVAILABLE, name)
+            return response
+
+        handler = grpc.unary_unary_rpc_method_handler(respond)
         self._grpc = grpc.server(ThreadPoolExecutor(2))
         self._grpc.add_generic_rpc_handlers(
             (grpc.method_handlers_generic_handler("test.Echo", {"Who": handler}),)
@@ -28,7 +44,7 @@ class Provider:
             disable_nagle_algorithm = True
 
             def do_GET(self) -> None:
-                self.send_response(200)
+                self.send_response(200 if succeeds() else 503)
                 self.send_header("content-length", str(len(response)))
                 self.end_headers()
                 self.wfile.write(response)

@@ -1,0 +1,265 @@
+"""Rollouts on three secured nodes judge a version by the reports of real xDS clients."""
+
+import contextlib
+import json
+import socket
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+import waypost
+from benchmarks.checks import cpu_s
+from tests.support.clients.xds import reports
+from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, SecuredDocumentedEnvoy
+from tests.support.clients.xds.providers import Provider
+from tests.support.clients.xds.secured_cluster import SecuredCluster
+from tests.support.ports import free_ports
+from tests.support.waiting import poll_until
+
+ROLLBACK_S = 60
+pytestmark = pytest.mark.timeout(600)  # The first run installs the clients.
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[SecuredCluster]:
+    with SecuredCluster(tmp_path) as cluster:
+        yield cluster
+
+
+def start_envoy(cluster: SecuredCluster, *listeners: object) -> SecuredDocumentedEnvoy:
+    directory = cluster.directory / "envoy"
+    envoy = SecuredDocumentedEnvoy(
+        directory, cluster.xds_tls, cluster.ca, cluster.token, *listeners
+    )
+    return cluster.enter_context(envoy)
+
+
+def start_versions(cluster: SecuredCluster, kind: str) -> tuple[Provider, Provider, Caller]:
+    """Start the versions "old" and "new" of ``orders``, and a client that calls only "old"."""
+    old, new = Provider("old"), Provider("new")
+    for provider in (old, new):
+        cluster.callback(provider.stop)
+        port = provider.http_port if kind == "envoy" else provider.grpc_port
+        cluster.register("orders", provider.name, port, "--version", provider.name)
+    cluster.run("split", "orders", "old=100")
+    caller: Caller
+    if kind == "envoy":
+        caller = start_envoy(cluster)
+    else:
+        caller = cluster.enter_context(cluster.grpc_client(kind, "orders"))
+    poll_until(lambda: caller.call(5) == {"old": 5}, caller.log)
+    return old, new, caller
+
+
+def roll_out(cluster: SecuredCluster, caller: Caller, *options: str) -> dict[str, Any]:
+    """Make at most 100 calls per second until the rollout ends, and return its status."""
+    began_s, calls = time.monotonic(), Counter[str]()
+    cluster.run("rollout", "orders", "--to", "new", "--steps", "10,100", "--no-wait", *options)
+    while True:
+        for _ in range(20):
+            calls.update(caller.call(10))
+            time.sleep(0.1)
+        result = cluster.cli.run("rollout", "status", "orders", "--json", server=cluster.admin)
+        status: dict[str, Any] = json.loads(result.out)
+        elapsed_s = time.monotonic() - began_s
+        assert elapsed_s < ROLLBACK_S, (status, calls, caller.log())
+        if status["state"] != "running":
+            print(f"{status['state']} after {elapsed_s:.0f} s: {status['why']} {calls}")
+            return status
+
+
+def admin_at(cluster: SecuredCluster, node: str) -> str:
+    return f"{cluster.admin.partition('@')[0]}@{cluster.nodes[node].address}"
+
+
+def traffic_of(cluster: SecuredCluster, service: str = "orders") -> dict[str, Any]:
+    """Return the traffic of a service as node c knows it."""
+    traffic: dict[str, Any] = json.loads(
+        cluster.run("top", service, "--server", admin_at(cluster, "c"))
+    )
+    return traffic
+
+
+@pytest.mark.parametrize("kind", [*GRPC_CLIENTS, "envoy"])
+def test_version_that_fails_a_fifth_of_its_calls_is_rolled_back(
+    cluster: SecuredCluster, kind: str
+) -> None:
+    _, new, caller = start_versions(cluster, kind)
+    new.fails_every = 5
+
+    status = roll_out(cluster, caller)
+
+    assert status["state"] == "rolled_back"
+    assert "fails more often" in status["why"]
+    poll_until(lambda: caller.call(100) == {"old": 100}, caller.log)
+
+
+def test_version_that_is_five_times_slower_is_rolled_back(cluster: SecuredCluster) -> None:
+    old, new, envoy = start_versions(cluster, "envoy")
+    old.delay_s, new.delay_s = 0.01, 0.05
+
+    status = roll_out(cluster, envoy)
+
+    assert status["state"] == "rolled_back"
+    assert "is slower" in status["why"]
+
+
+@pytest.mark.parametrize("kind", ["grpcio", "envoy"])
+def test_good_version_is_promoted(cluster: SecuredCluster, kind: str) -> None:
+    _, _, caller = start_versions(cluster, kind)
+
+    assert roll_out(cluster, caller, "--hold", "5s")["state"] == "completed"
+
+
+def test_envoy_reports_why_calls_fail(cluster: SecuredCluster) -> None:
+    envoy = start_envoy(cluster)
+    poll_until(envoy.is_ready, envoy.log)
+    hanging = cluster.enter_context(socket.create_server(("127.0.0.1", 0)))
+    assert envoy.call(3).keys() == {"503: "}  # The service does not exist yet.
+    cluster.register("orders", "a", free_ports(1)[0])
+    poll_until(lambda: "onnect" in "".join(envoy.call(1)), envoy.log)
+    cluster.register("orders", "a", hanging.getsockname()[1])
+
+    def times_out() -> bool:
+        try:
+            urllib.request.urlopen(f"http://{envoy.address}/", timeout=6).close()
+        except OSError as error:
+            return isinstance(error, TimeoutError)
+        return False
+
+    poll_until(times_out, envoy.log)
+
+    seen: dict[str, Any] = {}
+
+    def has_all() -> bool:
+        current = traffic_of(cluster)["current"] or {}
+        seen.update(current.get("statuses", {}))
+        seen.update({key: current[key] for key in ("overdue", "no_instance") if current.get(key)})
+        return seen.keys() >= {"connect", "canceled", "overdue", "no_instance"}
+
+    poll_until(has_all, lambda: seen)
+
+
+def test_every_client_reports_again_after_each_node_has_restarted(cluster: SecuredCluster) -> None:
+    provider = Provider("a")
+    cluster.callback(provider.stop)
+    cluster.register("orders", "a", provider.http_port)
+    callers: dict[str, Caller] = {"orders": start_envoy(cluster)}
+    for kind in GRPC_CLIENTS:
+        cluster.register(kind, "a", provider.grpc_port)
+        callers[kind] = cluster.enter_context(cluster.grpc_client(kind, kind))
+
+    def is_measured() -> bool:
+        for caller in callers.values():
+            caller.call(5)
+        return all(traffic_of(cluster, service)["current"] for service in callers)
+
+    poll_until(is_measured)
+    for node in cluster.nodes.values():  # Node c is the last, and forgets all earlier reports.
+        node.kill()
+        node.start()
+    poll_until(is_measured, lambda: [each.log() for each in callers.values()])
+
+
+def cpu_of_nodes(cluster: SecuredCluster) -> float:
+    return sum(cpu_s(node.process.pid) for node in cluster.nodes.values())
+
+
+def idle_share(cluster: SecuredCluster) -> float:
+    """Return the share of a core that the nodes use together without any reports."""
+    before_s = cpu_of_nodes(cluster)
+    time.sleep(5)
+    return (cpu_of_nodes(cluster) - before_s) / 5
+
+
+def quick_provider(port: int) -> dict[str, Any]:
+    """Return an Envoy listener that responds by itself, which is cheaper than any Python server."""
+    filters = "type.googleapis.com/envoy.extensions.filters"
+    response = {"status": 200, "body": {"inline_string": "quick"}}
+    routes = [{"match": {"prefix": ""}, "direct_response": response}]
+    manager = {
+        "@type": f"{filters}.network.http_connection_manager.v3.HttpConnectionManager",
+        "stat_prefix": "quick",
+        "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
+        "http_filters": [
+            {"name": "router", "typed_config": {"@type": f"{filters}.http.router.v3.Router"}}
+        ],
+    }
+    return {
+        "address": {"socket_address": {"address": "127.0.0.1", "port_value": port}},
+        "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
+    }
+
+
+def test_logs_of_2000_requests_per_second_cost_a_tenth_of_a_core(cluster: SecuredCluster) -> None:
+    rate, seconds, ports = 2_000, 15, free_ports(5)
+    for port in ports:
+        cluster.register("orders", f"i-{port}", port, "--version", "1")
+    envoy = start_envoy(cluster, *map(quick_provider, ports))
+    poll_until(lambda: envoy.call(1) == {"quick": 1}, envoy.log)
+    request = b"GET /orders/12345?view=full HTTP/1.1\r\nHost: shop\r\nUser-Agent: %s\r\n\r\n"
+    host, _, envoy_port = envoy.address.partition(":")
+    idle = idle_share(cluster)
+
+    began_s, before_s = time.monotonic(), cpu_of_nodes(cluster)
+    with socket.create_connection((host, int(envoy_port)), timeout=30) as connection:
+        for batch in range(rate * seconds // 50):
+            time.sleep(max(0, began_s + batch * 50 / rate - time.monotonic()))
+            connection.sendall(request % (b"x" * 110) * 50)
+            received = b""
+            while received.count(b"quick") < 50:
+                received += connection.recv(1 << 16) or pytest.fail(envoy.log())
+    elapsed_s = time.monotonic() - began_s
+    # The cost is per request, because a busy machine may not reach the rate.
+    share = (cpu_of_nodes(cluster) - before_s - idle * elapsed_s) / seconds
+
+    print(f"{share:.1%} of a core, after {idle:.1%} when idle; {elapsed_s:.1f} s")
+    assert share <= 0.1
+
+    def has_counted_all() -> bool:
+        traffic = traffic_of(cluster)
+        assert not traffic["is_partial"]
+        counted = sum(filter(None, traffic["series"]["rate"])) * traffic["step_ms"] / 1000
+        return bool(counted == pytest.approx(rate * seconds, rel=0.02))
+
+    poll_until(has_counted_all, lambda: traffic_of(cluster)["current"])
+
+
+@pytest.mark.parametrize("method", [reports.ACCESS_LOGS, reports.LOAD_REPORTS], ids=["ALS", "LRS"])
+def test_flood_is_bounded_and_delays_no_heartbeat(cluster: SecuredCluster, method: str) -> None:
+    seconds, node = 10, cluster.nodes["a"]
+    provider = cluster.enter_context(socket.create_server(("127.1.0.1", 0)))
+    host, port = provider.getsockname()
+    messages = [reports.load_report({"orders": [reports.locality("1", 1)] * n}) for n in (1, 8_000)]
+    if method == reports.ACCESS_LOGS:
+        entry = reports.entry(reports.ATTEMPT, port=port)
+        messages = [reports.access_logs(*[entry] * n) for n in (1, 3_000)]
+    credentials = grpc.ssl_channel_credentials(cluster.ca.read_bytes())
+    channel = cluster.enter_context(grpc.secure_channel(cluster.xds_tls[0], credentials))
+    registry = cluster.enter_context(waypost.connect(admin_at(cluster, "a")))
+    cluster.enter_context(registry.register("orders", host=host, port=port, version="1", ttl=2))
+
+    def flood(message: bytes) -> None:
+        metadata = (("x-consul-token", cluster.token),)
+        stream = channel.stream_stream(method)
+        with contextlib.suppress(grpc.RpcError):
+            list(stream(iter(lambda: message, None), metadata=metadata, timeout=seconds))
+
+    (registered,) = registry.resolve("orders").records
+    before_s = cpu_s(node.process.pid)
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(flood, messages * 8))
+    share = (cpu_s(node.process.pid) - before_s) / seconds
+
+    print(f"{share:.1%} of a core")
+    assert share < 0.4
+    # A late heartbeat would have made the instance suspect, and changed its revision.
+    assert registry.resolve("orders", consistency="linearizable").records == (registered,)
+    poll_until(lambda: traffic_of(cluster)["is_partial"])
