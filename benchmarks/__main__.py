@@ -26,6 +26,7 @@ micro     the balancing policies, the catalog and the write-ahead log in isolati
 overload  a simulation of retries and hedges when a service stalls or loses an instance
 calls     the CPU overhead of calling a service by name, for each client library
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
+provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
 startup   the CPU time and memory of a process's first call by name
 console   history queries and the web console on a large registry (requires Chromium)
 
@@ -64,6 +65,7 @@ NAMES = (
     "overload",
     "calls",
     "traffic",
+    "provider",
     "startup",
     "console",
 )

@@ -6,6 +6,8 @@ A report that cannot be sent is dropped, because it would look like a burst of t
 A process may exit without closing its client, or be frozen, as soon as its call has returned. The
 first call to each service is therefore reported before it returns, and so is the first after a
 pause.
+
+The client of a server hook makes no calls. It reports the requests that its process has served.
 """
 
 import asyncio
@@ -22,7 +24,13 @@ from waypost._client.os_threads import unpatched
 from waypost._client.thread import ClientLoop
 from waypost._protocol import wire
 from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Overdue, decode_overdue_counts
+from waypost._protocol.traffic import (
+    OVERDUE_S,
+    REPORT_S,
+    Overdue,
+    TrafficSource,
+    decode_overdue_counts,
+)
 from waypost.model import InstanceId, ServiceName
 
 log = logging.getLogger("waypost.client")
@@ -71,6 +79,16 @@ class TrafficReporter:
         self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
+        self._complete: Callable[[Tally], None] | None = None
+
+    def report_as_provider(self, complete: Callable[[Tally], None]) -> None:
+        """Report the tally as the requests that this process serves. Any thread may call this.
+
+        ``complete`` runs before each report. The timer then always runs, so a request need not call
+        ``schedule``.
+        """
+        self._complete = complete
+        self.schedule()
 
     def schedule(self) -> None:
         """Start the timer for the next report. Any thread may call this method."""
@@ -157,7 +175,12 @@ class TrafficReporter:
             self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
         self._count_overdue()
-        reports = self.tally.take_reports("python", own_name(), period_ms)
+        source: TrafficSource = "python"
+        if self._complete is not None:
+            source = "provider"
+            self._complete(self.tally)
+            self.schedule()
+        reports = self.tally.take_reports(source, own_name(), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return

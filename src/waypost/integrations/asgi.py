@@ -87,7 +87,7 @@ class _HookedFunction(AppWrapper):
         self._server, self._measured = server, _measured(app, server)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        await self._measured(scope, receive, send)
+        await self._measured.handle(scope, receive, send)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _HookedFunction, (self._picklable_app(), self._server)
@@ -96,11 +96,11 @@ class _HookedFunction(AppWrapper):
 def _hook_object(app: object, server: AsyncServer) -> None:
     base: Any = type(app)
 
-    async def call_app(scope: Any, receive: Any, send: Any) -> None:
+    def call_app(scope: Any, receive: Any, send: Any) -> Any:
         # Look the method up for each call, because tracing libraries may patch it later.
-        await base.__call__(app, scope, receive, send)
+        return base.__call__(app, scope, receive, send)
 
-    measured = _measured(call_app, server)
+    measured = _measured(call_app, server).handle
 
     async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
         await measured(scope, receive, send)

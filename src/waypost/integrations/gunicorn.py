@@ -82,13 +82,13 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             workers.report_loaded(meter)
 
         def load(load_app: Callable[[], Any] = server.app.wsgi) -> Any:
-            """Load the application, and wrap it in middleware that measures request load.
+            """Load the application, and wrap it in middleware that measures its requests.
 
             All gunicorn worker types call this function, including after a configuration reload.
             """
             app = load_app()
             # With preload_app, this function also runs in the master process. The master serves no
-            # requests, so there is no load to measure.
+            # requests, so there is nothing to measure.
             if server.pid == os.getpid():
                 return app
             if "aiohttp" in str(server.worker_class.__mro__):
@@ -99,7 +99,9 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
                 return MeasuredAsgi(app, name, meter, started)
             started()
-            return app if is_asgi else MeasuredWsgi(app, name, meter)
+            if is_asgi:
+                return MeasuredAsgi(app, name, meter, lambda: None)
+            return MeasuredWsgi(app, name, meter)
 
         server.app.wsgi = load
         StopSignal(lambda: registration.stop(drain=True)).hold()

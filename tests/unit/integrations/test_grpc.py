@@ -117,9 +117,7 @@ def test_binary_trailer_is_an_orca_load_report() -> None:
     from xds.data.orca.v3.orca_load_report_pb2 import OrcaLoadReport
 
     load = waypost.grpc.aio.LoadInterceptor()
-    for outcome in ("success", "success", "failed_after_sending"):
-        load._meter.begin()
-        load._meter.end(outcome)
+    load._meter.completed, load._meter.failed = 2, 1
     report = OrcaLoadReport.FromString(dict(load._meter._orca())["endpoint-load-metrics-bin"])
 
     assert report.rps_fractional == pytest.approx(3 * report.eps)

@@ -9,13 +9,13 @@ from wsgiref.util import FileWrapper
 
 import pytest
 
-from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
 
 
 def counts(meter: LoadMeter) -> tuple[int, int, bool]:
     """Return the numbers of successes and failures, and whether a request is open."""
-    report = meter.take("orders", "a")
+    report = meter.take()
     return meter.completed, meter.failed, bool(report and report.open)
 
 
@@ -100,10 +100,11 @@ async def test_asgi_request_lasts_until_its_body_ends(ending: str, failed: int) 
 def test_open_streams_add_no_response_time_and_little_load() -> None:
     meter = LoadMeter()
     for _ in range(100):
-        meter.begin()
-        meter.end("success", is_streaming=True)
-    meter.take("orders", "a")
-    report = meter.take("orders", "a")
+        request = MeasuredRequest(meter, "call")
+        request.respond("")
+        request.note_chunk()
+    meter.take()
+    report = meter.take()
 
     assert report is not None
     assert report.open_s == 0

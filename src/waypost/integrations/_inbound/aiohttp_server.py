@@ -1,11 +1,11 @@
-"""Middleware that measures the load of an aiohttp server, and responds to readiness probes."""
+"""Middleware that measures the requests of an aiohttp server, and responds to readiness probes."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from aiohttp import web
 
-from waypost._balance.outcome import outcome_of_status
+from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
@@ -15,6 +15,7 @@ from waypost.integrations._inbound.own_address import (
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.request_kinds import kind_of
 from waypost.integrations._inbound.target_check import (
     DISCARDED_BYTES_MAX,
     rejected_target,
@@ -37,16 +38,17 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
             port = Listening.at(request.get_extra_info("sockname") or "").port
             if target := rejected_target(service, targets[-1], port):
                 return await _reject(request, target)
-        measured = running[id(request.writer)] = MeasuredRequest(meter)
+        kind = kind_of(request.path, request.headers.get)
+        measured = running[id(request.writer)] = MeasuredRequest(meter, kind)
         try:
             response: web.StreamResponse = await handler(request)
-            measured.outcome = outcome_of_status(response.status)
+            _note_response(measured, request, response.status)
         except web.HTTPException as error:
-            measured.outcome = outcome_of_status(error.status)
+            _note_response(measured, request, error.status)
             raise
         except Exception:
             # Writing to a client that has disconnected raises an exception too.
-            measured.end(has_failed=request.transport is not None)
+            measured.end(EXCEPTION if _is_connected(request) else "")
             raise
         finally:
             del running[id(request.writer)]
@@ -56,11 +58,20 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
     async def prepared(request: web.Request, response: web.StreamResponse) -> None:
         # A response that is prepared while its handler is running is a stream or a WebSocket.
         if (measured := running.get(id(request.writer))) is not None:
-            measured.outcome = outcome_of_status(response.status)
+            _note_response(measured, request, response.status)
             measured.note_chunk()
 
     app.middlewares.insert(0, middleware)
     app.on_response_prepare.append(prepared)
+
+
+def _is_connected(request: web.Request) -> bool:
+    return request.transport is not None and not request.transport.is_closing()
+
+
+def _note_response(measured: MeasuredRequest, request: web.Request, status: int) -> None:
+    if _is_connected(request):
+        measured.respond(status_of_http(status))
 
 
 async def _reject(request: web.Request, target: str) -> web.Response:

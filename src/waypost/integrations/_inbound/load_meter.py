@@ -1,102 +1,186 @@
-"""Measures the request load of one process.
+"""Measures the requests of one process, for its load reports and its traffic reports.
 
 A request counts as load until its response body ends, and a body that breaks is a failure. A
 streamed response is timed only until its first chunk, because the length of a stream depends on the
 request and on the client rather than on the instance.
 
-A rejection counts as a failure, and a client error is not counted, so that neither makes the
-instance appear fast.
+For the load, a rejection counts as a failure, and a client error is not counted, so that neither
+makes the instance appear fast.
+
+Traffic reports count a request as a Python consumer counts an attempt. The latency ends with the
+response headers. A caller that leaves before them has given up, which is a failure, and a caller
+that leaves after them needs no more of the body.
 """
 
 import os
 from math import log1p
-from time import monotonic
+from time import monotonic_ns
+from typing import Final, Literal
 
-from waypost._balance.outcome import Outcome
-from waypost._client.os_threads import OsLock
+from waypost._client.traffic import TrafficReporter
+from waypost._protocol.statuses import CANCELED, FAILURES
+from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, Tally
+from waypost._protocol.traffic import BUCKETS, bucket_of
+from waypost.integrations._inbound.request_kinds import RequestKind
 from waypost.model import LoadReport
+
+NOTICEABLE_NS: Final = 10_000_000
+"""The latency above which a hook checks whether the caller is still connected.
+
+Nobody gives up on a faster request, and the check would be a large part of its cost.
+"""
+_FAULTS: Final = FAILURES - {CANCELED}
+"""The statuses that count against the load weight, which an impatient caller must not lower."""
+
+_Phase = Literal["open", "streaming", "unweighed", "ended"]
 
 
 class LoadMeter:
-    """A thread-safe counter of requests and their total duration."""
+    """The counters that the requests of one process update from any thread.
+
+    Like ``Tally``, it takes no lock. CPython switches threads only at calls and loops, and no
+    update contains one.
+
+    Attributes:
+        traffic: The reporter that counts the requests, or None while the process reports none.
+    """
 
     def __init__(self) -> None:
-        self.completed = self.failed = self._open = self._streams = 0
-        self._open_s = 0.0
+        self.traffic: TrafficReporter | None = None
+        self.service = self.instance_id = self.version = ""
+        self.completed = self.failed = self.open = self.streams = 0
+        self.open_ns = 0
         """The sum of all request end times minus the sum of all request start times."""
         self._reported = 0, 0
-        self._lock = OsLock()
+        self.successes = [0] * BUCKETS
+        """The usual requests by latency bucket. Counting them here costs less than in a tally."""
 
     @property
     def has_requests(self) -> bool:
         """Whether a request is in progress or a response is being streamed."""
-        return bool(self._open or self._streams)
+        return bool(self.open or self.streams)
 
-    def begin(self) -> None:
-        with self._lock:
-            self._open += 1
-            self._open_s -= monotonic()
+    def move_successes(self, tally: Tally) -> None:
+        """Complete a tally for its report."""
+        successes, self.successes = self.successes, [0] * BUCKETS
+        for bucket, count in enumerate(successes):
+            if count:
+                key = self.service, self.instance_id, self.version, False, "", bucket
+                tally.attempts[key] += count
 
-    def end(self, outcome: Outcome, *, is_streaming: bool = False) -> None:
-        """Count a response. If ``is_streaming`` is set, it stays open until ``end_stream``."""
-        with self._lock:
-            self._open -= 1
-            self._open_s += monotonic()
-            self._streams += is_streaming
-            if outcome == "success":
-                self.completed += 1
-            elif outcome != "client_error":
-                self.failed += 1
-
-    def end_stream(self, *, has_failed: bool) -> None:
-        with self._lock:
-            self._streams -= 1
-            self.failed += has_failed
-
-    def take(self, service: str, instance_id: str) -> LoadReport | None:
+    def take(self) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""
-        # Don't take the lock in an idle process. The gunicorn master is always idle, and if it
-        # forked while holding the lock, the new worker would deadlock.
         if not self.has_requests and self._reported == (self.completed, self.failed):
             return None
-        with self._lock:
-            as_if_ended = self._open * monotonic()
-            open_s, self._open_s = max(0.0, self._open_s + as_if_ended), -as_if_ended
-            completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
-            self._reported = self.completed, self.failed
-            # A stream may be a subscription that is idle for hours. The logarithm steers calls to
-            # instances with fewer streams, but never cuts off an instance that has many.
-            load = self._open + log1p(self._streams)
-            return LoadReport(service, instance_id, completed, failed, open_s, load, os.getpid())
+        now_ns = monotonic_ns()
+        as_if_ended = self.open * now_ns
+        open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
+        completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
+        self._reported = self.completed, self.failed
+        # A stream may be a subscription that is idle for hours. The logarithm steers calls to
+        # instances with fewer streams, but never cuts off an instance that has many.
+        load, open_s = self.open + log1p(self.streams), max(0, open_ns) / 1e9
+        return LoadReport(
+            self.service, self.instance_id, completed, failed, open_s, load, os.getpid()
+        )
 
 
 class MeasuredRequest:
     """One request in a ``LoadMeter``, from the creation of this object until ``end``.
 
+    A successful request makes as few calls as possible, because they are most of a hook's cost.
+
     Attributes:
-        outcome: The outcome to count. Set it as soon as the response status is known.
+        has_response: Whether ``respond`` has been called.
+        phase: How the request counts as load. "unweighed" is an open request that is no load.
     """
 
-    __slots__ = ("_has_ended", "_is_streaming", "_meter", "outcome")
+    __slots__ = (
+        "_bucket",
+        "_kind",
+        "_meter",
+        "_status",
+        "_traffic",
+        "began_ns",
+        "has_response",
+        "phase",
+    )
 
-    def __init__(self, meter: LoadMeter) -> None:
+    def __init__(self, meter: LoadMeter, kind: RequestKind, is_load: bool = True) -> None:
+        """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter = meter
-        self._is_streaming = self._has_ended = False
-        self.outcome: Outcome = "client_error"  # Without a response, the client has disconnected.
-        meter.begin()
+        self._kind = kind
+        self._status = CANCELED
+        self._bucket = UNTIMED
+        self.has_response = False
+        self.began_ns = now_ns = monotonic_ns()
+        self._traffic = traffic = None if kind == "probe" else meter.traffic
+        if traffic is not None:
+            traffic.unanswered.add(self)
+        self.phase: _Phase = "open" if is_load else "unweighed"
+        if is_load:
+            meter.open += 1
+            meter.open_ns -= now_ns
+
+    def respond(self, status: str, is_timed: bool = True) -> int:
+        """Record the response, and return the time since the request began, in nanoseconds.
+
+        ``status`` is one of ``STATUSES``, or "" for a success. A later call only replaces it.
+        """
+        self._status = status
+        elapsed_ns = monotonic_ns() - self.began_ns
+        if not self.has_response:
+            self.has_response = True
+            if self._traffic is not None:
+                self._traffic.unanswered.discard(self)
+                if is_timed:
+                    self._bucket = bucket_of(elapsed_ns)
+        return elapsed_ns
 
     def note_chunk(self) -> None:
         """Record that a chunk of the body is ready, and that more may follow."""
-        if not (self._is_streaming or self._has_ended):
-            self._is_streaming = True
-            self._meter.end(self.outcome, is_streaming=True)
+        if self.phase == "open":
+            self.phase = "streaming"
+            self._meter.streams += 1
+            self._stop_clock(self._status)
 
-    def end(self, *, has_failed: bool = False) -> None:
-        """End the request. Only the first call has an effect."""
-        if self._has_ended:
+    def _stop_clock(self, status: str) -> None:
+        meter, now_ns = self._meter, monotonic_ns()
+        meter.open -= 1
+        meter.open_ns += now_ns
+        if not status:
+            meter.completed += 1
+        elif status in _FAULTS:
+            meter.failed += 1
+
+    def end(self, failure: str = "") -> None:
+        """End the request with its response's status, or with one of ``FAILURES``.
+
+        Without either, the caller has given up. Only the first call has an effect.
+        """
+        phase, self.phase = self.phase, "ended"
+        meter, status = self._meter, failure or self._status
+        if phase == "open":
+            self._stop_clock(status)
+        elif phase == "streaming":
+            meter.streams -= 1
+            meter.failed += failure in _FAULTS
+        elif phase == "ended":
             return
-        self._has_ended = True
-        if self._is_streaming:
-            self._meter.end_stream(has_failed=has_failed)
+        if self._traffic is None:
+            return
+        if not status and self._kind == "call" and self._bucket != UNTIMED:
+            meter.successes[self._bucket] += 1
         else:
-            self._meter.end("failed_after_sending" if has_failed else self.outcome)
+            self._traffic.unanswered.discard(self)
+            self._count(status, FAILED if status in FAILURES else self._bucket)
+
+    def count_overdue(self) -> None:
+        """Count the request as overdue for the next traffic report."""
+        self._count("", OVERDUE)
+
+    def _count(self, status: str, bucket: int) -> None:
+        assert self._traffic is not None
+        meter, is_pinned = self._meter, self._kind == "pinned"
+        key = meter.service, meter.instance_id, meter.version, is_pinned, status, bucket
+        self._traffic.tally.attempts[key] += 1

@@ -1,4 +1,4 @@
-"""ASGI and WSGI middleware that measures request load.
+"""ASGI and WSGI middleware that measures requests.
 
 The middleware also responds to the probe requests that ``own_address`` sends to find the server's
 port, and rejects calls that were meant for another service.
@@ -8,14 +8,18 @@ import asyncio
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import cache
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from waypost._balance.outcome import outcome_of_status
 from waypost._client.host_names import is_ip_address
+from waypost._protocol import health_checks
+from waypost._protocol.routing import PIN_HEADER
+from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
-from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
+from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
+from waypost.integrations._inbound.load_meter import NOTICEABLE_NS, LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
     PROBE_PATH,
@@ -23,6 +27,12 @@ from waypost.integrations._inbound.own_address import (
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.request_kinds import (
+    PROBE_AGENTS,
+    PROBE_PATHS,
+    RequestKind,
+    kind_of,
+)
 from waypost.integrations._inbound.target_check import (
     DISCARDED_BYTES_MAX,
     rejected_target,
@@ -31,12 +41,18 @@ from waypost.integrations._inbound.target_check import (
 
 Step = Callable[[], Awaitable[None]]
 
-_WSGI_PROBE_HEADER = "HTTP_" + PROBE_HEADER.upper().replace("-", "_")
-_WSGI_TARGET_HEADER = "HTTP_" + TARGET_HEADER.upper().replace("-", "_")
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
+_ASGI_KINDS: dict[bytes, RequestKind] = {
+    health_checks.PROBE_HEADER.encode(): "probe",
+    PIN_HEADER.encode(): "pinned",
+}
+_ASGI_HEADERS = frozenset((_ASGI_TARGET_HEADER, b"user-agent", *_ASGI_KINDS))
+_ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
+_INTERNAL_ERROR = 1011
+"""The code with which a server closes a WebSocket after a failure (RFC 6455)."""
 
 
 def is_callable_with(app: Any, *arguments: str) -> bool:
@@ -95,32 +111,23 @@ class MeasuredWsgi(_MeasuredApp):
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
         if environ.get("PATH_INFO", "").endswith(PROBE_PATH) and is_probe_for(
-            self._service, environ.get(_WSGI_PROBE_HEADER)
+            self._service, environ.get(_wsgi_key(PROBE_HEADER))
         ):
             status, headers, text = readiness_response()
             start_response(f"{status.value} {status.phrase}", headers)
             return [text]
-        if (targets := environ.get(_WSGI_TARGET_HEADER)) and (
+        if (targets := environ.get(_wsgi_key(TARGET_HEADER))) and (
             target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
         ):
             return _reject_wsgi(target, environ, start_response)
-        request = MeasuredRequest(self._meter)
+        kind = kind_of(environ.get("PATH_INFO", ""), lambda name: environ.get(_wsgi_key(name)))
+        response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
+        return response.run(self._app)
 
-        def start(status: str, *more: Any, **named: Any) -> Any:
-            write = start_response(status, *more, **named)
-            request.outcome = outcome_of_status(int(status[:3]))
-            return write
 
-        try:
-            body: Iterable[bytes] = self._app(environ, start)
-        except BaseException:
-            request.end(has_failed=True)
-            raise
-        if type(body) in (list, tuple) or _is_file(body, environ):
-            # Servers recognize these bodies, to set Content-Length or to use sendfile.
-            request.end()
-            return body
-        return _MeasuredBody(body, request)
+@cache
+def _wsgi_key(header: str) -> str:
+    return "HTTP_" + header.upper().replace("-", "_")
 
 
 def _reject_wsgi(
@@ -144,24 +151,61 @@ def _is_file(body: object, environ: dict[str, Any]) -> bool:
     return isinstance(body, wrapper) if isinstance(wrapper, type) else hasattr(body, "read")
 
 
-class _MeasuredBody:
-    """A WSGI response body that ends its request when it is exhausted, breaks or is closed."""
+class _MeasuredResponse:
+    """A WSGI response, which ends its request when its body is exhausted, breaks or is closed."""
 
-    def __init__(self, body: Iterable[bytes], request: MeasuredRequest) -> None:
-        self._body, self._request = body, request
+    def __init__(
+        self, request: MeasuredRequest, environ: dict[str, Any], start_response: Callable[..., Any]
+    ) -> None:
+        self._request, self._environ, self._start_response = request, environ, start_response
+        self._status = EXCEPTION  # The server fails a response that has no status.
+        self._body: Iterable[bytes] = ()
+
+    def run(self, app: Any) -> Iterable[bytes]:
+        """Call the application, and return the body for the server."""
+        try:
+            body: Iterable[bytes] = app(self._environ, self._start)
+        except BaseException:
+            self._request.end(EXCEPTION)
+            raise
+        if type(body) in (list, tuple) or _is_file(body, self._environ):
+            # Servers recognize these bodies, to set Content-Length or to use sendfile.
+            self._note_headers()
+            self._request.end()
+            return body
+        self._body = body
+        return self
+
+    def _start(self, status: str, *more: Any, **named: Any) -> Any:
+        write = self._start_response(status, *more, **named)
+        self._status = status_of_http(int(status[:3]))
+        return write
+
+    def _note_headers(self) -> None:
+        """Record the response. A server sends the headers only together with the first chunk."""
+        request = self._request
+        if request.has_response:
+            return
+        if request.respond(self._status) > NOTICEABLE_NS and has_left_wsgi(self._environ):
+            request.respond(CANCELED)
 
     def __iter__(self) -> Iterator[bytes]:
         try:
             for chunk in self._body:
+                self._note_headers()
                 self._request.note_chunk()
                 yield chunk
-        except Exception:
-            self._request.end(has_failed=True)
+            self._note_headers()
+        except GeneratorExit:  # The client needs no more of the body.
+            raise
+        except BaseException:  # Gunicorn ends a worker that hangs with SystemExit.
+            self._request.end(EXCEPTION)
             raise
         finally:
             self._request.end()
 
     def close(self) -> None:
+        self._note_headers()  # A server need not read the body of a response to HEAD.
         self._request.end()
         if close := getattr(self._body, "close", None):
             close()
@@ -180,6 +224,11 @@ async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes)
     raw = [(name.encode(), value.encode()) for name, value in headers]
     await send({"type": f"{kind}.response.start", "status": status, "headers": raw})
     await send({"type": f"{kind}.response.body", "body": text})
+
+
+def _rejected_asgi_target(service: str, targets: bytes, scope: Any) -> str:
+    _, port = scope.get("server") or ("", None)
+    return rejected_target(service, targets.decode("latin-1"), port)
 
 
 async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
@@ -222,32 +271,44 @@ class MeasuredAsgi(_MeasuredApp):
             self._started()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        await self.handle(scope, receive, send)
+
+    def handle(self, scope: Any, receive: Any, send: Any) -> Awaitable[None]:
+        """Do the work of calling this object, without the cost of one more coroutine."""
         if scope["type"] == "lifespan":
             self._has_server = True
             self._starting()
-            await self._lifespan(scope, receive, send)
-            return
+            return self._lifespan(scope, receive, send)
         if not self._has_server and _is_from_server(scope):
             self.start_without_lifespan()
+        # This is ``kind_of`` in a single pass, because the fastest servers use ASGI.
         targets = b""
+        kind: RequestKind = "probe" if scope.get("path") in PROBE_PATHS else "call"
         for name, value in scope.get("headers", ()):
-            if name == _ASGI_TARGET_HEADER:
+            if name not in _ASGI_HEADERS:
+                continue
+            if name == b"user-agent":
+                if value.startswith(_ASGI_PROBE_AGENTS):
+                    kind = "probe"
+            elif name == _ASGI_TARGET_HEADER:
                 targets = value
-        _, port = scope.get("server") or ("", None)
-        if targets and (target := rejected_target(self._service, targets.decode("latin-1"), port)):
-            await _reject_asgi(target, scope, receive, send)
-        elif scope["type"] != "http":
-            await self._app(scope, receive, send)
-        elif scope["path"].endswith(PROBE_PATH) and is_probe_for(
+            elif kind != "probe":
+                kind = _ASGI_KINDS[name]
+        if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
+            return _reject_asgi(target, scope, receive, send)
+        if scope["type"] != "http":
+            if scope["type"] == "websocket":
+                return self._websocket(scope, receive, send, kind)
+            return cast("Awaitable[None]", self._app(scope, receive, send))
+        if scope["path"].endswith(PROBE_PATH) and is_probe_for(
             self._service, dict(scope["headers"]).get(PROBE_HEADER.encode(), b"").decode("latin-1")
         ):
             status, headers, text = readiness_response()
-            await _respond(send, "http", status.value, headers, text)
-        else:
-            await self._request(scope, receive, send)
+            return _respond(send, "http", status.value, headers, text)
+        return self._request(scope, receive, send, kind)
 
-    async def _request(self, scope: Any, receive: Any, send: Any) -> None:
-        request = MeasuredRequest(self._meter)
+    async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
+        request = MeasuredRequest(self._meter, kind)
 
         async def receive_measured() -> Any:
             message = await receive()
@@ -256,12 +317,49 @@ class MeasuredAsgi(_MeasuredApp):
             return message
 
         async def send_measured(message: Any) -> None:
-            if message["type"] == "http.response.start":
-                request.outcome = outcome_of_status(message["status"])
+            if is_start := message["type"] == "http.response.start":
+                code = message["status"]
+                elapsed_ns = request.respond("" if code == 200 else status_of_http(code))
+                if elapsed_ns > NOTICEABLE_NS and has_left_asgi(send):
+                    request.respond(CANCELED)
             elif message.get("more_body"):
                 request.note_chunk()
             elif message["type"] in _ASGI_BODY_TYPES:
                 request.end()
+            try:
+                await send(message)
+            except OSError:  # The client has disconnected.
+                request.end(CANCELED if is_start else "")
+                raise
+
+        try:
+            await self._app(scope, receive_measured, send_measured)
+        except BaseException as error:
+            # Some servers cancel the task when the client disconnects.
+            request.end("" if isinstance(error, asyncio.CancelledError) else EXCEPTION)
+            raise
+        if request.phase != "ended":  # The body is incomplete.
+            request.end(RESET)
+
+    async def _websocket(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
+        # As load, an idle WebSocket would delay the shutdown.
+        request = MeasuredRequest(self._meter, kind, is_load=False)
+
+        async def receive_measured() -> Any:
+            message = await receive()
+            if message["type"] == "websocket.disconnect":
+                request.end()
+            return message
+
+        async def send_measured(message: Any) -> None:
+            if message["type"] == "websocket.accept":
+                request.respond("")
+            elif message["type"] == "websocket.http.response.start":
+                request.respond(status_of_http(message["status"]))
+            elif message["type"] == "websocket.close":
+                if not request.has_response:
+                    request.respond("403")
+                request.end(EXCEPTION if message.get("code") == _INTERNAL_ERROR else "")
             try:
                 await send(message)
             except OSError:  # The client has disconnected.
@@ -270,11 +368,12 @@ class MeasuredAsgi(_MeasuredApp):
 
         try:
             await self._app(scope, receive_measured, send_measured)
-        except asyncio.CancelledError:  # Some servers cancel the task when the client disconnects.
-            request.end()
+            request.end("" if request.has_response else RESET)
+        except Exception:
+            request.end(EXCEPTION)
             raise
         finally:
-            request.end(has_failed=True)  # This has no effect if the body was complete.
+            request.end()
 
     async def _lifespan(self, scope: Any, receive: Any, send: Any) -> None:
         """Forward lifespan events to the application.

@@ -5,12 +5,13 @@ from typing import Any, Final
 
 from sanic import HTTPResponse
 
-from waypost._balance.outcome import outcome_of_status
+from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
+from waypost.integrations._inbound.request_kinds import kind_of
 from waypost.integrations._inbound.target_check import (
     DISCARDED_BYTES_MAX,
     rejected_target,
@@ -56,9 +57,10 @@ async def _stopping(server: AsyncServer, app: Any) -> None:
 
 
 def _responding(server: AsyncServer, request: Any, response: Any) -> None:
-    if not response.body and (measured := _running.get((server, id(request)))) is not None:
-        measured.outcome = outcome_of_status(response.status)
-        measured.note_chunk()  # The handler may stream the body.
+    if (measured := _running.get((server, id(request)))) is not None:
+        measured.respond(status_of_http(response.status))
+        if not response.body:
+            measured.note_chunk()  # The handler may stream the body.
 
 
 def _respond_to_probe(server: AsyncServer, request: Any) -> HTTPResponse | None:
@@ -72,7 +74,7 @@ def _respond_to_probe(server: AsyncServer, request: Any) -> HTTPResponse | None:
 def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
     """Return the methods to override in the class of a Sanic application.
 
-    Sanic's middleware and signals cannot measure load, because they miss cancelled requests and
+    Sanic's middleware and signals cannot measure requests, because they miss cancelled requests and
     the end of a stream.
     """
 
@@ -85,17 +87,31 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
         if target := rejected_target(server.registration.name, targets, port):
             await _reject(request, target)
             return
-        measured = _running[server, id(request)] = MeasuredRequest(server.meter)
+        kind = kind_of(request.path, request.headers.get)
+        measured = _running[server, id(request)] = MeasuredRequest(server.meter, kind)
+        if request.headers.get("upgrade", "").lower() == "websocket":
+            measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
+            measured.note_chunk()
         try:
             await base.handle_request(app, request)
             if (response := request.stream.response) is not None:
-                measured.outcome = outcome_of_status(response.status)
+                measured.respond(status_of_http(response.status))
         finally:
             del _running[server, id(request)]
             measured.end()
 
+    async def handle_exception(app: Any, request: Any, *more: Any, **named: Any) -> Any:
+        # After the headers, Sanic only logs an exception.
+        if (measured := _running.get((server, id(request)))) is not None and request.responded:
+            measured.end(EXCEPTION)
+        return await base.handle_exception(app, request, *more, **named)
+
     # app.run() pickles the class of 'serve' for the workers, so that class must be importable.
-    return {"handle_request": handle_request, "serve": staticmethod(base.serve)}
+    return {
+        "handle_request": handle_request,
+        "handle_exception": handle_exception,
+        "serve": staticmethod(base.serve),
+    }
 
 
 async def _reject(request: Any, target: str) -> None:

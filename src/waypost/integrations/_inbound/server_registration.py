@@ -49,7 +49,7 @@ from waypost.integrations._inbound.workers import (
     supervisor_id,
 )
 from waypost.integrations._options import HookOptions, check_options
-from waypost.model import HEALTHS, Instance, LoadReport, validate_service
+from waypost.model import HEALTHS, Instance, validate_service
 
 log = logging.getLogger("waypost.integrations")
 
@@ -129,7 +129,6 @@ class ServerRegistration:
         self._drains = False
         self._registration: Registration | None = None
         self._request: RegistrationRequest | None = None
-        self._instance_id = ""
         self._readiness = Readiness()
         self._is_announced = False
         self.on_look: Callable[[], object] = lambda: None
@@ -226,14 +225,12 @@ class ServerRegistration:
         required.discard(self._readiness)
 
     def report_only(self) -> None:
-        """Start reporting this process's load without registering an instance.
+        """Start reporting this process's requests without registering an instance.
 
         This is used by workers whose instance is registered by another process.
         """
-        self._instance_id = self.details["id"]
         if (options := self._options()) is not None and options.static is None:
-            registry = Registry(open_core(options))
-            client_loop_of(registry).submit(registry.report_load(self._measure))
+            self._start_reports(Registry(open_core(options)))
 
     def _options(self) -> ConnectOptions | None:
         """Return the options for connecting to the registry, or None if its address is invalid."""
@@ -243,8 +240,15 @@ class ServerRegistration:
             self._refused(error)
             return None
 
-    def _measure(self) -> LoadReport | None:
-        return self._meter.take(self._service, self._instance_id) if self._meter else None
+    def _start_reports(self, registry: Registry) -> None:
+        """Report the load and the traffic of this process until the client is closed."""
+        if (meter := self._meter) is None:
+            return
+        meter.service, meter.instance_id = self._service, self.details.get("id", "")
+        meter.version, meter.traffic = self.details.get("version", ""), core_of(registry).traffic
+        if meter.traffic is not None:
+            meter.traffic.report_as_provider(meter.move_successes)
+        client_loop_of(registry).submit(registry.report_load(meter.take))
 
     def _search(self, find: Callable[[], Listening | str]) -> Listening | None:
         began_s, warning = monotonic(), DelayWarning(self.name)
@@ -271,8 +275,7 @@ class ServerRegistration:
         program: asyncio.AbstractEventLoop | None,
     ) -> bool:
         """Keep the instance registered until the server stops. Return False after an error."""
-        if self._meter is not None:
-            client_loop_of(registry).submit(registry.report_load(self._measure))
+        self._start_reports(registry)
         watching = program and client_loop_of(registry).submit(self._watch(program))
         may_go_on, looked_s = False, monotonic()
         try:
@@ -338,8 +341,9 @@ class ServerRegistration:
             )
             if shared != own:
                 workers.note(shared := own)
-        self._instance_id = "" if shared is None else shared.id
         if shared is not None:
+            if self._meter is not None:
+                self._meter.instance_id = shared.id
             self._readiness.verdict = "refused" if shared.is_refused else "not_refused"
 
     def _refused(self, error: WaypostError) -> None:

@@ -1,7 +1,6 @@
-"""Registers a ``grpc.aio`` server and measures its load."""
+"""Registers a ``grpc.aio`` server and measures its calls."""
 
 import asyncio
-import inspect
 from contextlib import ExitStack, suppress
 from typing import Any, Unpack
 
@@ -11,7 +10,7 @@ from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc._call_meter import CallMeter
+from waypost.integrations.grpc._call_meter import CallMeter, measure_servicers
 from waypost.integrations.grpc._rejecter import Rejecter
 
 
@@ -33,7 +32,8 @@ async def serve(
         name: The service name.
         port: The port that the server listens on, as returned by ``add_insecure_port`` or
             ``add_secure_port``.
-        load: The server's ``LoadInterceptor``, if its load should be reported to the registry.
+        load: The server's ``LoadInterceptor``, if it has one. Otherwise, the calls are measured
+            after the server's interceptors have run.
         stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
         **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
             ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
@@ -42,7 +42,7 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     rejecter = load._rejecter if load else Rejecter(is_async=True)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
@@ -65,15 +65,16 @@ async def serve(
 
 
 class LoadInterceptor(grpc.aio.ServerInterceptor):
-    """A server interceptor that measures unary calls to ``async`` methods.
+    """A server interceptor that measures calls.
 
-    Add it to the server's interceptors, and pass it to ``serve`` as ``load`` to report the load to
-    the registry. It also adds ORCA load reports to the response trailers, for gRPC and Envoy
-    balancers, and rejects calls that were meant for another service with the same methods.
+    Add it to the server's interceptors, and pass it to ``serve`` as ``load``. The reports then
+    include the calls that later interceptors reject. It also adds ORCA load reports to the trailers
+    of unary calls, for gRPC and Envoy balancers, and rejects calls that were meant for another
+    service with the same methods.
     """
 
     def __init__(self) -> None:
-        self._meter, self._rejecter = CallMeter(), Rejecter(is_async=True)
+        self._meter, self._rejecter = CallMeter(adds_orca=True), Rejecter(is_async=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.
@@ -83,18 +84,9 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
             handler_call_details: The method name and metadata of the call.
 
         Returns:
-            A measuring handler for an ``async`` unary method, and otherwise the original handler.
+            A handler that measures the call, or None if the method is unknown.
         """
         if rejecting := self._rejecter.service(handler_call_details):
             return rejecting
         handler = await continuation(handler_call_details)
-        if handler is None or not inspect.iscoroutinefunction(handler.unary_unary):
-            return handler
-
-        async def measured(request: Any, context: Any) -> Any:
-            with self._meter.measure(context):
-                return await handler.unary_unary(request, context)
-
-        return grpc.unary_unary_rpc_method_handler(
-            measured, handler.request_deserializer, handler.response_serializer
-        )
+        return self._meter.measured(handler_call_details.method, handler)

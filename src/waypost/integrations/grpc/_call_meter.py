@@ -1,16 +1,24 @@
-"""Measures the calls of a gRPC server, for both the synchronous and the asyncio interceptor."""
+"""Measures the calls of a gRPC server, which may be synchronous or use asyncio.
 
-import asyncio
+As for a consumer, only a unary call has a latency, can be overdue, and fails if its caller gives
+up. A cancellation or a deadline is the usual end of a stream.
+"""
+
+import functools
+import inspect
 import struct
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import aclosing, contextmanager
 from time import monotonic, process_time
 from typing import Any, Final
 
 import grpc
 
-from waypost._balance.outcome import Outcome, outcome_of_grpc_code
-from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost._protocol.routing import PIN_HEADER
+from waypost._protocol.statuses import EXCEPTION
+from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
+from waypost.integrations._inbound.request_kinds import PROBE_METHODS
+from waypost.integrations.grpc._internals import handlers_of
 
 ORCA_KEY: Final = "endpoint-load-metrics"
 """The name of the gRPC trailer that carries an ORCA load report in text format.
@@ -23,32 +31,82 @@ _ORCA: Final = struct.Struct("<BdBdBd")
 
 Each field is encoded as a one-byte tag followed by a double.
 """
+_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 
 class CallMeter(LoadMeter):
-    """A load meter that also adds ORCA load reports to the response trailers."""
+    """A meter for gRPC calls, which can add ORCA load reports to the trailers of unary calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, adds_orca: bool) -> None:
         super().__init__()
+        self._adds_orca = adds_orca
         self._before = monotonic(), process_time(), 0, 0
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
+    def measured(self, name: str, handler: Any) -> Any:
+        """Return a handler that measures the calls of a method. ``handler`` may be None."""
+        if handler is None or name.startswith(PROBE_METHODS):
+            return handler
+        kind = _KINDS[2 * bool(handler.request_streaming) + bool(handler.response_streaming)]
+        method = getattr(handler, kind)
+        if getattr(method, "experimental_non_blocking", False):  # Its call outlasts the function.
+            return handler
+        # gRPC reads options from attributes of the method.
+        measured = functools.wraps(method)(self._wrap(method, kind))
+        create = getattr(grpc, f"{kind}_rpc_method_handler")
+        return create(measured, handler.request_deserializer, handler.response_serializer)
+
+    def _wrap(self, method: Any, kind: str) -> Callable[[Any, Any], Any]:
+        """Return a function of the same sort as ``method``, because gRPC inspects it."""
+        is_unary = kind == "unary_unary"
+
+        async def generate_async(request: Any, context: Any) -> AsyncIterator[Any]:
+            with self._measure(context, is_unary):
+                async with aclosing(method(request, context)) as responses:
+                    async for response in responses:
+                        yield response
+
+        async def call_async(request: Any, context: Any) -> Any:
+            with self._measure(context, is_unary):
+                return await method(request, context)
+
+        def generate(request: Any, context: Any) -> Iterator[Any]:
+            with self._measure(context := _readable(context), is_unary):
+                yield from method(request, context)
+
+        def call(request: Any, context: Any) -> Any:
+            with self._measure(context := _readable(context), is_unary):
+                return method(request, context)
+
+        if inspect.isasyncgenfunction(method):
+            return generate_async
+        if inspect.iscoroutinefunction(method):
+            return call_async
+        return generate if kind.endswith("stream") else call
+
     @contextmanager
-    def measure(self, context: Any) -> Generator[None]:
-        """Measure the call of a servicer method, whose ``ServicerContext`` is ``context``."""
-        self.begin()
-        outcome: Outcome = "failed_after_sending"
+    def _measure(self, context: Any, is_unary: bool) -> Generator[None]:
+        is_pinned = any(key == PIN_HEADER for key, _ in context.invocation_metadata() or ())
+        request = MeasuredRequest(self, "pinned" if is_pinned else "call", is_load=is_unary)
+        if not is_unary:
+            request.respond("", is_timed=False)
+        status: str | None = None  # An asyncio server cancels the method when its caller leaves.
         try:
             yield
-            outcome = "success"
-        except asyncio.CancelledError:  # The client has cancelled the call or disconnected.
-            outcome = "client_error"
+            status = ""
+        except Exception as error:
+            # An asyncio server fails a write to a caller that has just left.
+            status = None if isinstance(error, grpc.aio.InternalError) else EXCEPTION
             raise
         finally:
             code = context.code()
-            is_set = isinstance(code, grpc.StatusCode)
-            self.end(outcome_of_grpc_code(code.name) if is_set else outcome)
-        context.set_trailing_metadata((*(context.trailing_metadata() or ()), *self._orca()))
+            if isinstance(code, grpc.StatusCode) and code is not grpc.StatusCode.OK:
+                request.respond(code.name)
+            elif status is not None and (not hasattr(context, "is_active") or context.is_active()):
+                request.respond(status)
+            request.end()
+        if is_unary and self._adds_orca:
+            context.set_trailing_metadata((*(context.trailing_metadata() or ()), *self._orca()))
 
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the ORCA trailers, which are recomputed at most once per second."""
@@ -61,3 +119,64 @@ class CallMeter(LoadMeter):
             packed = _ORCA.pack(0x09, cpu, 0x31, calls, 0x39, errors)
             self._before, self._trailers = now, ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))
         return self._trailers
+
+
+class _MeasuredHandlers(grpc.GenericRpcHandler):
+    def __init__(self, handlers: Any, meter: CallMeter) -> None:
+        self._handlers, self._meter = handlers, meter
+
+    def service(self, handler_call_details: Any) -> Any:
+        handler = self._handlers.service(handler_call_details)
+        return self._meter.measured(handler_call_details.method, handler)
+
+
+def measure_servicers(server: Any) -> CallMeter | None:
+    """Measure a server without an interceptor, which gRPC cannot add to an existing server.
+
+    Return None if this version of gRPC does not allow that.
+    """
+    if (found := handlers_of(server)) is None:
+        return None
+    (generic, registered), meter = found, CallMeter(adds_orca=False)
+    generic[:] = [_MeasuredHandlers(each, meter) for each in generic]
+    registered.update({name: meter.measured(name, each) for name, each in registered.items()})
+    return meter
+
+
+def _readable(context: Any) -> Any:
+    return context if hasattr(context, "code") else _ThreadContext(context)
+
+
+class _ThreadContext:
+    """Adds the missing getters to the context of a synchronous method on an asyncio server."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+        self._code: object = None
+        self._trailers: Any = ()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def is_active(self) -> bool:
+        """Return False after the deadline. gRPC tells a thread of no other cancellation."""
+        left_s: float | None = self._context.time_remaining()
+        return left_s is None or left_s > 0
+
+    def code(self) -> object:
+        return self._code
+
+    def trailing_metadata(self) -> Any:
+        return self._trailers
+
+    def set_code(self, code: object) -> None:
+        self._code = code
+        self._context.set_code(code)
+
+    def set_trailing_metadata(self, metadata: Any) -> None:
+        self._trailers = tuple(metadata)
+        self._context.set_trailing_metadata(self._trailers)
+
+    def abort(self, code: object, *more: Any, **named: Any) -> Any:
+        self._code = code
+        return self._context.abort(code, *more, **named)

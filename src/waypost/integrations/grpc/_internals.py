@@ -1,5 +1,6 @@
-"""All uses of the private attributes of gRPC's channels, and of its core."""
+"""All uses of the private attributes of gRPC's channels and servers, and of its core."""
 
+import gc
 import time
 from collections.abc import Callable
 from math import inf
@@ -107,3 +108,25 @@ def observe_calls(method: Any, on_call: Callable[[Any], None]) -> None:
 def cancel(handle: Any, why: str) -> None:
     """Cancel a blocking call from another thread, which gRPC's public API cannot do."""
     handle.cancel(grpc.StatusCode.CANCELLED.value[0], why)
+
+
+def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
+    """Return a server's own list of generic handlers and its table of methods, or None."""
+    try:
+        if not isinstance(server, grpc.aio.Server):
+            state = server._state
+            return state.generic_handlers, getattr(state, "registered_method_handlers", {})
+        # The fields of an asyncio server have no names outside of Cython.
+        fields: list[Any] = gc.get_referents(vars(server)["_server"])
+        (generic,) = (each for each in fields if type(each) is list)
+        (registered,) = [each for each in fields if type(each) is dict] or [{}]
+        if all(hasattr(each, "service") for each in generic) and all(
+            hasattr(each, "unary_unary") for each in registered.values()
+        ):
+            return generic, registered
+    except (AttributeError, KeyError, ValueError):
+        pass
+    warn_of_missing(
+        grpc, "known list of handlers", "a server reports its calls only with a LoadInterceptor"
+    )
+    return None

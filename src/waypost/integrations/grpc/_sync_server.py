@@ -1,6 +1,5 @@
-"""Registers a synchronous gRPC server and measures its load."""
+"""Registers a synchronous gRPC server and measures its calls."""
 
-import functools
 import inspect
 import signal
 from contextlib import ExitStack, suppress
@@ -12,7 +11,7 @@ from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc._call_meter import CallMeter
+from waypost.integrations.grpc._call_meter import CallMeter, measure_servicers
 from waypost.integrations.grpc._rejecter import Rejecter
 
 
@@ -34,7 +33,8 @@ def serve(
         name: The service name.
         port: The port that the server listens on, as returned by ``add_insecure_port`` or
             ``add_secure_port``.
-        load: The server's ``LoadInterceptor``, if its load should be reported to the registry.
+        load: The server's ``LoadInterceptor``, if it has one. Otherwise, the calls are measured
+            after the server's interceptors have run.
         stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
         **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
             ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
@@ -45,7 +45,7 @@ def serve(
     """
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
-    meter = load._meter if load else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     rejecter = load._rejecter if load else Rejecter(is_async=False)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = name
@@ -68,15 +68,16 @@ def serve(
 
 
 class LoadInterceptor(grpc.ServerInterceptor):
-    """A server interceptor that measures unary calls.
+    """A server interceptor that measures calls.
 
-    Add it to the server's interceptors, and pass it to ``serve`` as ``load`` to report the load to
-    the registry. It also adds ORCA load reports to the response trailers, for gRPC and Envoy
-    balancers, and rejects calls that were meant for another service with the same methods.
+    Add it to the server's interceptors, and pass it to ``serve`` as ``load``. The reports then
+    include the calls that later interceptors reject. It also adds ORCA load reports to the trailers
+    of unary calls, for gRPC and Envoy balancers, and rejects calls that were meant for another
+    service with the same methods.
     """
 
     def __init__(self) -> None:
-        self._meter, self._rejecter = CallMeter(), Rejecter(is_async=False)
+        self._meter, self._rejecter = CallMeter(adds_orca=True), Rejecter(is_async=False)
 
     def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.
@@ -86,19 +87,9 @@ class LoadInterceptor(grpc.ServerInterceptor):
             handler_call_details: The method name and metadata of the call.
 
         Returns:
-            A measuring handler for a unary method, and otherwise the original handler.
+            A handler that measures the call, or None if the method is unknown.
         """
         if rejecting := self._rejecter.service(handler_call_details):
             return rejecting
         handler = continuation(handler_call_details)
-        if handler is None or handler.unary_unary is None:
-            return handler
-
-        @functools.wraps(handler.unary_unary)  # gRPC reads options from attributes of the method.
-        def measured(request: Any, context: Any) -> Any:
-            with self._meter.measure(context):
-                return handler.unary_unary(request, context)
-
-        return grpc.unary_unary_rpc_method_handler(
-            measured, handler.request_deserializer, handler.response_serializer
-        )
+        return self._meter.measured(handler_call_details.method, handler)

@@ -1,0 +1,284 @@
+"""The traffic reports of the server hooks. tests/interop/deploy runs them on real HTTP servers."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+import waypost
+from tests.support.provider_reports import ProviderReports, provider_reports
+from tests.support.waiting import poll_until, wait_until
+from waypost._protocol.tally import Tally
+from waypost._protocol.traffic import Counts, InstanceCounts, bucket_of
+from waypost.integrations._inbound import load_meter
+from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
+
+SECOND_NS = 10**9
+START, FAILED_START = ({"type": "http.response.start", "status": code} for code in (200, 503))
+BODY, CHUNK = {"type": "http.response.body"}, {"type": "http.response.body", "more_body": True}
+ACCEPT, CLOSE = {"type": "websocket.accept"}, {"type": "websocket.close"}
+
+
+class Provider:
+    """A meter that reports, and a server on which each step of an application takes a second."""
+
+    def __init__(self) -> None:
+        self.meter, self.now_ns, self.disconnected = LoadMeter(), 0, False
+        self.traffic: Any = SimpleNamespace(tally=Tally(), unanswered=set())
+        self.meter.traffic = self.traffic
+
+    def rows(self) -> list[InstanceCounts]:
+        assert not self.traffic.unanswered
+        self.meter.move_successes(self.traffic.tally)
+        reports = self.traffic.tally.take_reports("provider", "", 1)
+        return [row for report in reports for row in report.services[""]]
+
+    async def send(self, _: Any) -> None:
+        return
+
+    async def run_asgi(self, steps: list[Any], **scope: Any) -> None:
+        scope = {"type": "http", "path": "/"} | scope
+
+        async def receive() -> Any:
+            return {"type": f"{scope['type']}.disconnect"}
+
+        async def app(_: Any, receive: Any, send: Any) -> None:
+            for step in steps:
+                self.now_ns += SECOND_NS
+                if isinstance(step, type):
+                    raise step
+                if step == "leaves unnoticed":
+                    self.disconnected = True
+                else:
+                    await (receive() if step == "leaves" else send(step))
+
+        with suppress(ValueError, asyncio.CancelledError):
+            await MeasuredAsgi(app, "orders", self.meter, lambda: None)(scope, receive, self.send)
+
+    def run_wsgi(self, steps: list[Any], **environ: Any) -> None:
+        def app(_: Any, start_response: Any) -> Iterator[bytes]:
+            start_response("200 OK", [])
+            for step in steps:
+                self.now_ns += SECOND_NS
+                if isinstance(step, type):
+                    raise step
+                if step == "leaves unnoticed":
+                    self.disconnected = True
+                else:
+                    yield step
+
+        environ["waitress.client_disconnected"] = lambda: self.disconnected
+        body: Any = MeasuredWsgi(app, "orders", self.meter)(environ, lambda *_: None)
+        with suppress(ValueError, SystemExit):
+            any(chunk == "leaves" for chunk in body)
+        body.close()
+
+
+@pytest.fixture
+def provider(monkeypatch: pytest.MonkeyPatch) -> Provider:
+    provider = Provider()
+    monkeypatch.setattr(load_meter, "monotonic_ns", lambda: provider.now_ns)
+    return provider
+
+
+def one_request(status: str) -> Counts:
+    """Return the counts of a request whose headers took a second, unless it has failed."""
+    latency = {bucket_of(SECOND_NS): 1}
+    if status.startswith("4"):
+        return Counts(1, 0, latency, 1, 0, {status: 1})
+    return Counts(1, 1, statuses={status: 1}) if status else Counts(1, 0, latency)
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps", "status"),
+    [
+        ("http", [START, BODY], ""),
+        ("http", [START | {"status": 404}, BODY], "404"),
+        ("http", [FAILED_START, BODY], "503"),
+        ("http", [ValueError], "exception"),
+        ("http", [asyncio.CancelledError], "canceled"),
+        ("http", ["leaves", START, BODY], "canceled"),
+        ("http", ["leaves unnoticed", START, BODY], "canceled"),
+        ("http", [START, CHUNK, ValueError], "exception"),
+        ("http", [START, CHUNK], "reset"),
+        ("http", [START, CHUNK, CHUNK, "leaves", ValueError], ""),
+        ("http", [START, CHUNK, asyncio.CancelledError], ""),
+        ("http", [START, BODY, ValueError], ""),
+        ("websocket", [ACCEPT, "leaves", ValueError], ""),
+        ("websocket", [ACCEPT, CLOSE], ""),
+        ("websocket", [ACCEPT], ""),
+        ("websocket", [CLOSE], "403"),
+        ("websocket", ["leaves"], "canceled"),
+        ("websocket", [ACCEPT, ValueError], "exception"),
+        ("websocket", [ACCEPT, CLOSE | {"code": 1011}], "exception"),
+    ],
+)
+async def test_asgi_request_is_counted_once(
+    provider: Provider, kind: str, steps: list[Any], status: str
+) -> None:
+    await provider.run_asgi(steps, type=kind)
+
+    assert [row.counts for row in provider.rows()] == [one_request(status)]
+    assert not provider.meter.has_requests
+
+
+@pytest.mark.parametrize(
+    ("steps", "status"),
+    [
+        ([b"a", b"b"], ""),
+        ([b"a", "leaves", ValueError], ""),
+        ([ValueError], "exception"),
+        ([b"a", ValueError], "exception"),
+        ([b"a", SystemExit], "exception"),
+        (["leaves unnoticed", b"a"], "canceled"),
+    ],
+)
+def test_wsgi_request_is_counted_once(provider: Provider, steps: list[Any], status: str) -> None:
+    provider.run_wsgi(steps)
+
+    assert [row.counts for row in provider.rows()] == [one_request(status)]
+    assert not provider.meter.has_requests
+
+
+@pytest.mark.parametrize(
+    ("path", "headers", "pinned"),
+    [
+        ("/", {"user-agent": "curl/8"}, [False]),
+        ("/", {"waypost-version": "2"}, [True]),
+        ("/healthz", {}, []),
+        ("/", {"user-agent": "kube-probe/1.33"}, []),
+        ("/", {"waypost-probe": "1", "waypost-version": "2"}, []),
+    ],
+)
+async def test_probes_are_omitted_and_pinned_calls_are_marked(
+    provider: Provider, path: str, headers: dict[str, str], pinned: list[bool]
+) -> None:
+    raw = [(name.encode(), value.encode()) for name, value in headers.items()]
+    await provider.run_asgi([START, BODY], path=path, headers=raw)
+    assert [row.is_pinned for row in provider.rows()] == pinned
+
+    environ = {"HTTP_" + name.upper().replace("-", "_"): value for name, value in headers.items()}
+    provider.run_wsgi([b"a"], PATH_INFO=path, **environ)
+    assert [row.is_pinned for row in provider.rows()] == pinned
+
+
+def grpc_methods(style: str, entered: threading.Event) -> dict[str, Any]:
+    """Return a unary and a streaming method, which do what the request says."""
+
+    def begin(request: bytes, context: Any) -> None:
+        if request == b"raise":
+            raise ValueError
+        if request == b"missing":
+            context.set_code(StatusCode.NOT_FOUND)
+        if request == b"hang":
+            entered.set()
+
+    def get(request: bytes, context: Any) -> bytes:
+        begin(request, context)
+        if request == b"hang":
+            poll_until(lambda: not context.is_active(), "the call has ended")
+        return b""
+
+    def watch(request: bytes, context: Any) -> Iterator[bytes]:
+        yield b""
+        yield get(request, context)
+
+    async def get_async(request: bytes, context: Any) -> bytes:
+        begin(request, context)
+        if request == b"hang":
+            await asyncio.Event().wait()
+        return b""
+
+    async def watch_async(request: bytes, context: Any) -> AsyncIterator[bytes]:
+        yield b""
+        yield await get_async(request, context)
+
+    return {
+        "Get": grpc.unary_unary_rpc_method_handler(get_async if style == "async" else get),
+        "Watch": grpc.unary_stream_rpc_method_handler(watch_async if style == "async" else watch),
+    }
+
+
+@asynccontextmanager
+async def grpc_provider(
+    reports: ProviderReports, style: str, methods: dict[str, Any], *, has_interceptor: bool
+) -> AsyncIterator[Any]:
+    """Serve the methods in the two ways that generated code uses, and yield a channel."""
+    api: Any = waypost.grpc if style == "blocking" else waypost.grpc.aio
+    load = api.LoadInterceptor() if has_interceptor else None
+    with ThreadPoolExecutor(2) as threads:
+        create: Any = grpc.server if style == "blocking" else grpc.aio.server
+        server = create(threads, interceptors=[load] if load else [])
+        for name in ("t.T", "t.Generic", "grpc.health.v1.Health"):
+            server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
+        server.add_registered_method_handlers("t.T", methods)
+        port = server.add_insecure_port("127.0.0.1:0")
+        options = {"port": port, "load": load, "registry": reports.address, "version": "7"}
+        if style == "blocking":
+            serving = asyncio.create_task(asyncio.to_thread(api.serve, server, "orders", **options))
+        else:
+            serving = asyncio.create_task(api.serve(server, "orders", **options))
+        try:
+            await reports.wait_registered()
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                yield channel
+        finally:
+            stopping = server.stop(0)
+            if style != "blocking":
+                await stopping
+            await serving
+
+
+@pytest.mark.parametrize(
+    ("style", "has_interceptor"),
+    [("blocking", False), ("async", False), ("threads", False), ("threads", True)],
+)
+async def test_grpc_server_reports_its_calls(
+    style: str, has_interceptor: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entered = threading.Event()
+    methods = grpc_methods(style, entered)
+    async with (
+        provider_reports() as reports,
+        grpc_provider(reports, style, methods, has_interceptor=has_interceptor) as channel,
+    ):
+        get, watch = channel.unary_unary("/t.T/Get"), channel.unary_stream("/t.T/Watch")
+        await channel.unary_unary("/grpc.health.v1.Health/Get")(b"")
+        await channel.unary_unary("/t.Generic/Get")(b"", metadata=[("waypost-version", "7")])
+        for request in (b"", b"raise", b"missing"):
+            await get(request).code()
+        await wait_until(lambda: reports.total().requests >= 4, "the calls are reported")
+        assert {(row.version, row.is_pinned) for row in reports.rows} == {("7", False), ("7", True)}
+        counts = await reports.take()
+        assert (counts.requests, counts.errors, sum(counts.latency.values())) == (4, 1, 3)
+        assert counts.statuses == {"exception": 1, "NOT_FOUND": 1}
+
+        if style == "threads":  # Such a method notices only its deadline.
+            while not entered.is_set():
+                await get(b"hang", timeout=0.1).code()
+        else:
+            monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0)
+            call = get(b"hang")
+            await wait_until(lambda: reports.total().overdue, "the call is overdue")
+            call.cancel()
+        counts = await reports.take()
+        assert (counts.errors, counts.statuses) == (1, {"canceled": 1})
+
+        if style == "threads":
+            _ = [each async for each in watch(b"")]
+        else:
+            stream = watch(b"hang")
+            await stream.read()
+            stream.cancel()
+        assert await reports.take() == Counts(1)
+        with suppress(grpc.RpcError):
+            _ = [each async for each in watch(b"raise")]
+        assert await reports.take() == Counts(1, 1, statuses={"exception": 1})
