@@ -1,4 +1,4 @@
-"""The agent, an optional process that serves the Consul API and DNS on one machine.
+"""The agent, an optional process that serves the Consul API, DNS and xDS on one machine.
 
 The agent has no catalog and no API handlers of its own. It forwards each request to a node, and
 adds the parts that need a process on the machine:
@@ -7,9 +7,10 @@ adds the parts that need a process on the machine:
 - ``checks`` probes the machine's services.
 - ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
   ``consul_reads`` handles Consul's reads, and ``forwarding`` has the rules that writes share.
+- ``xds`` relays gRPC streams, and ``xds_cache`` has the resources for an outage.
 - ``clients`` decides which clients may send tokens or use the default token.
 - ``lookups`` decides when the cache responds, and keeps it current.
-- ``tunnels`` carries HTTP requests over the native port.
+- ``tunnels`` carries HTTP requests and xDS streams over the native port.
 - ``link`` carries the native requests that must not delay the session.
 - ``journal`` and ``replay`` repeat the registrations that the registry has missed or lost.
 - ``accounts`` finds the tenant whose share a request uses.

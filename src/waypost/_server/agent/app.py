@@ -15,7 +15,7 @@ from waypost._protocol.connection_string import ConnectionString, parse_connecti
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import validate_token
-from waypost._server.agent.cache import DNS_OWNER, Cache, Entry
+from waypost._server.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ConsulProxy
 from waypost._server.agent.consul_reads import ConsulReads
@@ -117,7 +117,7 @@ class Agent:
             require_xds()
             from waypost._server.agent import xds
 
-            self._xds = xds.XdsProxy(self.session, self._tracker, clients, config.host)
+            self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -193,7 +193,14 @@ class Agent:
                 )
 
     async def _refresh_entry(self, entry: Entry) -> None:
-        await (self._dns if entry.owner == DNS_OWNER else self._reads).refresh(entry)
+        if entry.owner == DNS_OWNER:
+            await self._dns.refresh(entry)
+        elif not entry.subject.startswith(XDS_SUBJECT):
+            await self._reads.refresh(entry)
+        elif self._xds is not None:
+            await self._xds.refresh(entry)
+        else:
+            self._lookups.cache.drop(entry.key)
 
     async def _refresh(self) -> None:
         while True:

@@ -26,6 +26,8 @@ log = logging.getLogger("waypost.agent")
 FILE: Final = "cache"
 DNS_OWNER: Final = b"dns"
 """The owner of all DNS answers, because DNS clients have no tokens."""
+XDS_SUBJECT: Final = b"xds "
+"""The prefix of the subjects of xDS entries. Those of the Consul API start with a slash."""
 BYTES_MAX: Final = 10 << 20
 """The size of the cache, which fits the health entries of about 6,000 instances."""
 WRITE_BYTES_PER_S: Final = 256 << 10

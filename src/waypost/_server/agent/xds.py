@@ -5,28 +5,34 @@ more than one address. The agent does that for them. When it leaves a node, it e
 the clients open new ones.
 
 During an outage, a stream stays open until a node responds again. A client whose streams kept
-failing would wait for up to two minutes before its next attempt.
+failing would wait for up to two minutes before its next attempt. A new gRPC client gets the
+resources in ``xds_cache``.
 """
 
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Final, cast
 
 import grpc
 import grpc.aio
-import msgspec
 
 from waypost._protocol.ip import is_loopback
-from waypost._server.agent import forwarding
+from waypost._server.agent import forwarding, lookups
+from waypost._server.agent.cache import Key
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ACCOUNT_S
+from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
 from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
+from waypost._server.agent.xds_cache import XdsCache
 from waypost._server.api.xds import tunnel as frames
+from waypost._server.api.xds.messages import decode_sotw, encode_sotw
+from waypost._server.api.xds.resources import Kind
 from waypost._server.api.xds.server import (
+    SERVICE,
     STOP_S,
     Handler,
     metadata_of,
@@ -45,6 +51,7 @@ from waypost.errors import Unavailable, WaypostError
 
 TOKEN_S: Final = 1.0
 """How often a stream checks whether its default token was replaced, which is as often as it can."""
+_CACHED_METHOD: Final = f"{SERVICE}/StreamAggregatedResources"
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 
@@ -53,8 +60,15 @@ class XdsProxy:
     """The xDS port of an agent."""
 
     def __init__(
-        self, session: AgentSession, tracker: ConnectionTracker, clients: ClientPolicy, host: str
+        self,
+        session: AgentSession,
+        cache: Lookups,
+        tracker: ConnectionTracker,
+        clients: ClientPolicy,
+        host: str,
     ) -> None:
+        self._cache = XdsCache(session, cache)
+        self.refresh = self._cache.refresh
         self._session, self._tracker, self._clients, self._host = session, tracker, clients, host
         self._servers: list[grpc.aio.Server] = []
 
@@ -76,10 +90,10 @@ class XdsProxy:
     async def _handle(self, method: str, context: _Context) -> None:
         status: Status | None = None
         try:
-            async with self._admitted(context) as (request, client_info):
+            async with self._admitted(context) as admitted:
                 # Otherwise the first write sends the headers (see ``api.xds.server``).
                 await context.send_initial_metadata(())
-                status = await _Relay(self._session, context, method, request, client_info).run()
+                status = await _Relay(self._session, self._cache, context, method, admitted).run()
         except* WaypostError as errors:
             code, details = status_of(errors.exceptions[0])
             status = Status(code.name, details)
@@ -113,14 +127,18 @@ class _Relay:
     def __init__(
         self,
         session: AgentSession,
+        cache: XdsCache,
         context: _Context,
         method: str,
-        request: Request,
-        client_info: ClientInfo,
+        admitted: tuple[Request, ClientInfo],
     ) -> None:
-        self._session, self._context, self._method = session, context, method
-        self._request, self._client_info = request, client_info
+        self._session, self._cache, self._context, self._method = session, cache, context, method
+        self._request, self._client_info = admitted
         self._token = self._current_token()
+        self._is_cacheable = method == _CACHED_METHOD
+        self._first: bytes | None = None
+        """The first request, if it was read before a node accepted the stream."""
+        self._followed: set[Key] = set()
 
     def _current_token(self) -> str:
         token = self._request.token or self._session.default_token()
@@ -131,43 +149,113 @@ class _Relay:
         session, began_s = self._session, time.monotonic()
         while True:
             try:
-                if session.tunnels is None:
-                    raise NotSent(session.problem)
-                async with session.tunnels.xds_stream(ACCOUNT.get()) as stream:
-                    return await self._relay(Tunnel(stream))
+                return await self._attempt()
             except NotSent:
+                is_late = time.monotonic() - began_s >= lookups.STALE_AFTER_S
+                if is_late and await self._has_cached_response():
+                    return await self._serve_cached(self._wait_for_node)
                 if not forwarding.may_hold(session, began_s):
                     if session.is_in_sync or session.refusal is not None:
                         raise
-                    break
+                    if not self._method.startswith(SERVICE):
+                        # The client's buffered reports are outdated by then, so let it drop them.
+                        return await self._wait_for_node()
             await session.wait_for_change(forwarding.RETRY_S)
-        # The client's buffered reports are outdated by then, so the stream does not continue.
-        await self._wait_for_node()
-        raise Unavailable("The agent has reached the registry again. Reconnect.")
+            await pause(Priority.INPUT)  # A failover wakes all streams together.
 
-    async def _wait_for_node(self) -> None:
+    async def _attempt(self) -> Status:
+        if self._session.tunnels is None:
+            raise NotSent(self._session.problem)
+        self._token = self._current_token()
+        async with self._session.tunnels.xds_stream(ACCOUNT.get()) as stream:
+            tunnel = Tunnel(stream)
+            try:
+                refusal = await tunnel.open(Opening(self._method, self._token))
+            except Unavailable as error:
+                raise NotSent(error.message) from None
+            if refusal is None:
+                return await self._relay(tunnel)
+        self._cache.honor_refusal(self._token, refusal)
+        if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
+            return await self._serve_cached(partial(asyncio.sleep, forwarding.HOLD_S, refusal))
+        return refusal
+
+    async def _wait_for_node(self) -> Status:
+        """Wait until another attempt may succeed, and return a status that causes one."""
         session, failed = self._session, self._session.tunnels
-        while not session.is_in_sync and session.tunnels in (None, failed):
-            await session.wait_for_change(TOKEN_S)
+        while session.tunnels in (None, failed) and not session.is_revoked:
+            await session.wait_for_change(forwarding.HOLD_S)
+            if session.is_in_sync:
+                break
+        return Status("UNAVAILABLE", "The agent has reached the registry again. Reconnect.")
+
+    async def _read(self) -> bytes | None:
+        """Return the client's next request, or None if the client has closed its side."""
+        data, self._first = self._first, None
+        if data is None:
+            self._client_info.hold(UNFINISHED, 0)
+            if not isinstance(received := cast("object", await self._context.read()), bytes):
+                return None
+            self._client_info.hold(UNFINISHED, len(data := received))
+        await pause(Priority.INPUT)
+        return data
+
+    # Without a node
+
+    async def _has_cached_response(self) -> bool:
+        """Return True if the cache can respond to the first request. Only one call checks that."""
+        if not self._is_cacheable or self._first is not None:
+            return False
+        self._first = await self._read()
+        request = decode_sotw(self._first or b"")[0]
+        # A client that has resources keeps them, and they may be newer.
+        names = () if request.version else request.names
+        return bool((await self._cache.find(self._token, request.kind, names))[0].resources)
+
+    async def _serve_cached(self, ending: Callable[[], Awaitable[Status]]) -> Status:
+        async with asyncio.TaskGroup() as group:
+            responding = group.create_task(self._respond_from_cache())
+            status = await ending()
+            responding.cancel()
+        return status
+
+    async def _respond_from_cache(self) -> None:
+        sent: dict[Kind, set[str]] = {}
+        while (data := await self._read()) is not None:
+            request = decode_sotw(data)[0]
+            if request.version and request.kind not in sent:
+                continue
+            response, version = await self._cache.find(self._token, request.kind, request.names)
+            names = {each.name for each in response.resources}
+            # A response that lacked an earlier listener or cluster would delete it.
+            if names > sent.get(request.kind, set()).intersection(request.names):
+                sent[request.kind] = names
+                message = b"".join(encode_sotw(response, version))
+                async with room_for(len(message), self._client_info):
+                    await self._context.write(message)
+            elif request.kind in sent:
+                sent[request.kind].intersection_update(request.names)
+
+    # With a node
 
     async def _relay(self, tunnel: Tunnel) -> Status:
-        await tunnel.write(frames.OPEN, Opening(self._method, self._token))
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each(tunnel)) for each in (self._send, self._keep_alive)]
-            status = await self._receive(tunnel)
-            for task in tasks:
-                task.cancel()
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(each(tunnel)) for each in (self._send, self._keep_alive)]
+                status = await self._receive(tunnel)
+                for task in tasks:
+                    task.cancel()
+        finally:
+            self._cache.unfollow(self._followed)
+        self._cache.honor_refusal(self._token, status)
         return status
 
     async def _send(self, tunnel: Tunnel) -> None:
         # If the connection is lost, ``_receive`` may still find the node's status.
         with contextlib.suppress(Unavailable):
-            while isinstance(data := cast("object", await self._context.read()), bytes):
-                self._client_info.hold(UNFINISHED, len(data))
-                await pause(Priority.INPUT)
+            while (data := await self._read()) is not None:
                 await tunnel.write(frames.MESSAGE, data)
                 del data  # An idle stream must not hold its last request.
-                self._client_info.hold(UNFINISHED, 0)
             await tunnel.write(frames.HALF_CLOSE)
 
     async def _keep_alive(self, tunnel: Tunnel) -> None:
@@ -183,9 +271,11 @@ class _Relay:
         while True:
             kind, size = await tunnel.read_header()
             if kind == frames.STATUS:
-                return msgspec.msgpack.decode(await tunnel.read_body(size), type=Status)
+                return await tunnel.read_status(size)
             async with room_for(size, self._client_info):
                 data = await tunnel.read_body(size)
                 await pause(Priority.INPUT)
                 await self._context.write(data)
+                if self._is_cacheable:
+                    await self._cache.record(data, self._token, self._request, self._followed)
             del data

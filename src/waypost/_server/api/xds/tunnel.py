@@ -1,8 +1,9 @@
 """Carry one gRPC stream between an agent and a node, on a connection to the native port.
 
-Each frame is a type byte, a length of four bytes and a body. The agent sends ``OPEN``, and both
-sides then send ``MESSAGE`` frames. The node's last frame is ``STATUS``. The handlers of the xDS
-server get a ``TunneledCall`` in place of gRPC's context, so every method works through an agent.
+Each frame is a type byte, a length of four bytes and a body. The agent sends ``OPEN``. If the node
+responds with ``ACCEPTED``, both sides send ``MESSAGE`` frames. The node's last frame is ``STATUS``.
+The handlers of the xDS server get a ``TunneledCall`` in place of gRPC's context, so every method
+works through an agent.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ MESSAGE: Final = 1
 HALF_CLOSE: Final = 2
 PING: Final = 3
 STATUS: Final = 4
+ACCEPTED: Final = 5
 PING_S: Final = 10.0
 """How often an agent sends ``PING``. After three intervals of silence, the node ends the stream.
 
@@ -63,6 +65,15 @@ class Tunnel:
 
     def __init__(self, stream: Stream) -> None:
         self._reader, self._writer = stream
+
+    async def open(self, opening: Opening) -> Status | None:
+        """Open the stream. Return None if the node accepts it, and otherwise the reason."""
+        await self.write(OPEN, opening)
+        kind, size = await self.read_header()
+        return None if kind == ACCEPTED else await self.read_status(size)
+
+    async def read_status(self, size: int) -> Status:
+        return msgspec.msgpack.decode(await self.read_body(size), type=Status)
 
     async def read_header(self) -> tuple[int, int]:
         """Return the type and the size of the next frame."""
@@ -109,7 +120,7 @@ class TunneledCall:
         return [("via", "agent"), ("x-consul-token", self._token)]
 
     async def send_initial_metadata(self, _: object) -> None:
-        """Do nothing, because the agent sends the headers."""
+        await self._tunnel.write(ACCEPTED)
 
     def set_trailing_metadata(self, metadata: Iterable[tuple[str, str]]) -> None:
         self._has_expired_token = (ERROR_HEADER, TokenExpired.code) in metadata

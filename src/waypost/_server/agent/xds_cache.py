@@ -1,0 +1,207 @@
+"""Cache the xDS resources of gRPC clients, for the clients that start during an outage.
+
+An entry has the resources of one service that were sent for one token. A running client keeps it
+current, and otherwise the agent refreshes it like any other lookup. Envoy's wildcard subscription
+is not cached, because it would fill the cache with every service.
+
+The field numbers come from Envoy's ``discovery.proto``.
+"""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._protocol.identities import sha256_of
+from waypost._server.agent.cache import XDS_SUBJECT, Entry, Key
+from waypost._server.agent.lookups import Lookups
+from waypost._server.agent.session import AgentSession
+from waypost._server.agent.tunnels import BACKGROUND, Request
+from waypost._server.api.xds import tunnel as frames
+from waypost._server.api.xds.names import service_of
+from waypost._server.api.xds.resources import EDS, LDS, Kind, Resource
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.api.xds.stream import Response
+from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
+from waypost._server.interop import protobuf
+from waypost._server.interop.protobuf import FieldValues
+from waypost._server.runtime.chunking import cooperatively
+
+RESOURCES_MAX: Final = 64
+"""The number of resources in an entry. A service has four, and two per version that is pinned."""
+FOLLOWED_MAX: Final = 256
+"""The number of entries for which a stream saves refreshes. Few programs call more services."""
+PUSHED_S: Final = 3.0
+"""How long after a response its change may reach the agent's counters, which takes one report."""
+
+Resources = dict[tuple[Kind, str], bytes]
+"""Serialized ``Any`` messages by type and name, least recently received first."""
+_decode = msgspec.msgpack.Decoder(Resources).decode
+
+
+class XdsCache:
+    """The xDS entries in an agent's cache."""
+
+    def __init__(self, session: AgentSession, lookups: Lookups) -> None:
+        self._session, self._lookups = session, lookups
+        self._followed = Counter[Key]()
+        """The number of open streams that have received the resources of each entry."""
+
+    async def record(
+        self, response: bytes, token: str, request: Request, followed: set[Key]
+    ) -> None:
+        """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
+        fields, owner = FieldValues(response), sha256_of(token)
+        kind, version = fields.octets(4).decode(), fields.octets(1).decode()
+        account, is_default = self._session.accounts.of(request), not request.token
+        async for body in cooperatively(fields.repeated(2)):
+            name = _fields_of(body).octets(1).decode()
+            key = _key_of(owner, name)
+            resources = self._resources_of(key)
+            if not resources and kind != LDS:
+                continue  # Only a gRPC client requests a listener, and it does so first.
+            resources.pop((kind, name), None)
+            resources[kind, name] = body
+            self._store(key, resources, version, account, is_default=is_default)
+            if self._lookups.cache.use(key) is None:
+                continue
+            if not is_default:
+                self._lookups.cache.tokens[owner] = token
+            if key not in followed and len(followed) < FOLLOWED_MAX:
+                followed.add(key)
+                self._followed[key] += 1
+
+    def unfollow(self, followed: set[Key]) -> None:
+        """Record that a stream has ended."""
+        for key in followed:
+            self._followed[key] -= 1
+            if not self._followed[key]:
+                del self._followed[key]
+
+    async def find(self, token: str, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
+        """Return a response with the cached resources of these names, and its version."""
+        owner, resources, version = sha256_of(token), list[Resource](), ""
+        self._lookups.honor_revocation()
+        async for name in cooperatively(names):
+            entry = self._lookups.cache.use(_key_of(owner, name))
+            if entry is not None and (body := _decode(entry.body).get((kind, name))):
+                resources.append(Resource(name, "", body))
+                version = f"{entry.cluster}.{entry.revision}"
+        return Response(kind, "cached", resources), version
+
+    def honor_refusal(self, token: str, status: Status) -> None:
+        """Drop the entries of a token if the node's status shows that it was revoked."""
+        session, stored, owner = self._session, self._lookups.cache, sha256_of(token)
+        if status.has_expired_token:
+            stored.tokens.pop(owner, None)
+        elif status.code == "UNAUTHENTICATED" and session.has_current_node:
+            # A restored backup can predate the token, so keep the entries of another registry.
+            entries = stored.owned_by(owner)
+            if any(each.cluster == session.cluster for each in entries):
+                stored.revoke(entries)
+
+    async def refresh(self, entry: Entry) -> None:
+        """Replace the resources of an entry with the current ones."""
+        session, stored = self._session, self._lookups.cache
+        stamp, is_default = stamp_of(session.changes, entry.counters), entry.uses_default_token
+        token = session.default_token() if is_default else stored.tokens.get(entry.owner)
+        if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
+            entry.stamp = stamp  # Otherwise, each change would cost every agent a handshake.
+            return
+        if token is None or session.tunnels is None:
+            return
+        async with session.tunnels.xds_stream(BACKGROUND) as stream:
+            tunnel = Tunnel(stream)
+            status = await tunnel.open(Opening(f"{SERVICE}/DeltaAggregatedResources", token))
+            result = status or await _fetch(tunnel, _decode(entry.body), session.name)
+        if isinstance(result, Status):
+            self.honor_refusal(token, result)
+            if result.code == "UNAUTHENTICATED":
+                entry.stamp = stamp  # Another attempt would fail too.
+        elif stored.get(entry.key) is entry:
+            key = sha256_of(token), entry.subject
+            self._store(key, *result, entry.account, is_default=is_default, stamp=stamp)
+            if key != entry.key:
+                stored.drop(entry.key)  # The default token has been replaced.
+
+    def _resources_of(self, key: Key) -> Resources:
+        entry = self._lookups.cache.get(key)
+        return {} if entry is None else _decode(entry.body)
+
+    def _store(
+        self,
+        key: Key,
+        resources: Resources,
+        version: str,
+        account: str,
+        *,
+        is_default: bool,
+        stamp: bytes = b"",
+    ) -> None:
+        if not resources:
+            self._lookups.cache.drop(key)
+            return
+        cluster, _, revision = version.rpartition(".")
+        entry = Entry(
+            owner=key[0],
+            account=account,
+            subject=key[1],
+            body=msgspec.msgpack.encode(dict(list(resources.items())[-RESOURCES_MAX:])),
+            cluster=cluster,
+            revision=int(revision),
+            request=XDS_SUBJECT,
+            uses_default_token=is_default,
+            is_spare=not any(
+                kind == EDS and _fields_of(body).repeated(2)
+                for (kind, _), body in resources.items()
+            ),
+            counters=(counter_of(key[1].removeprefix(XDS_SUBJECT).decode()),),
+            stamp=stamp,
+        )
+        self._lookups.store(entry, lambda each: each.is_spare)
+
+
+def _key_of(owner: bytes, name: str) -> Key:
+    return owner, XDS_SUBJECT + service_of(name).encode()
+
+
+def _fields_of(body: bytes) -> FieldValues:
+    """Unpack a resource. Field 1 is its name, and field 2 of an assignment has the localities."""
+    return FieldValues(FieldValues(body).octets(2))
+
+
+async def _fetch(tunnel: Tunnel, cached: Resources, machine: str) -> tuple[Resources, str] | Status:
+    """Request resources again, and return those that still exist with the node's version."""
+    names = defaultdict[Kind, list[str]](list)
+    for kind, name in cached:
+        names[kind].append(name)
+    for kind, subscribed in names.items():
+        await tunnel.write(frames.MESSAGE, b"".join(_delta_request(machine, kind, subscribed)))
+    resources, pending, version = dict(cached), set(cached), ""
+    while True:
+        if not pending:  # Otherwise, drains would wait for this client to reconnect.
+            await tunnel.write(frames.HALF_CLOSE)
+        frame, size = await tunnel.read_header()
+        if frame == frames.STATUS:
+            status = await tunnel.read_status(size)
+            return status if pending else (resources, version)
+        fields = FieldValues(await tunnel.read_body(size))
+        kind, version = fields.octets(4).decode(), fields.octets(1).decode()
+        for each in map(FieldValues, fields.repeated(2)):
+            resources[kind, each.octets(3).decode()] = each.octets(2)
+            pending.discard((kind, each.octets(3).decode()))
+        for removed in map(bytes.decode, fields.repeated(6)):
+            resources.pop((kind, removed), None)
+            pending.discard((kind, removed))
+        ack = protobuf.message(2, kind.encode()) + protobuf.message(6, fields.octets(5))
+        await tunnel.write(frames.MESSAGE, ack)
+
+
+def _delta_request(machine: str, kind: Kind, names: list[str]) -> Iterator[bytes]:
+    yield protobuf.message(1, protobuf.message(1, machine.encode()))
+    yield protobuf.message(2, kind.encode())
+    for name in names:
+        yield protobuf.message(3, name.encode())

@@ -1,0 +1,262 @@
+"""Tests for the xDS streams that an agent relays."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+from envoy.service.discovery.v3 import discovery_pb2
+
+from tests.support.agents import RunningAgent, running
+from tests.support.nodes import LocalServer, running_server
+from tests.support.secured import administer, allow, subject
+from tests.support.tcp import Relay
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
+from tests.unit.server.api.xds.grpc_client import ports
+from waypost._protocol.identities import Grants
+from waypost._server.agent import forwarding, lookups, xds
+from waypost._server.agent.clients import ClientPolicy
+from waypost._server.agent.tunnels import NO_TOKEN
+from waypost._server.api.http_server.hosts import Hosts
+from waypost._server.api.xds import tunnel
+from waypost._server.api.xds.resources import EDS, LDS
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.listeners import XdsListener
+from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.principals import principal_of, using_principal
+from waypost.errors import Denied
+from waypost.model import Instance
+
+ADS = f"/{SERVICE}/StreamAggregatedResources"
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    config = NodeConfig(data_dir=str(tmp_path / "node"), must_be_secured=True)
+    async with running_server(config, xds_port=0) as server:
+        await register(server, "web", 1)
+        await register(server, "db", 2)
+        yield server
+
+
+@pytest.fixture
+async def agent(server: LocalServer, relay: Relay, tmp_path: Path) -> AsyncIterator[RunningAgent]:
+    """Start an agent whose default token may resolve only "web"."""
+    file = tmp_path / "default"
+    file.write_text(await allow(server, "shop", resolve=("web",)))
+    own = through(relay, server, await allow(server, "m1", agent=("m1",)))
+    async with running(own, default_token_file=file, xds_port=0) as agent:
+        yield agent
+
+
+@pytest.fixture
+def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookups, "STALE_AFTER_S", 0)
+
+
+async def register(server: LocalServer, service: str, port: int) -> None:
+    token = operator_token(server.node.operator_keys[0])
+    with using_principal(principal_of(server.node, token, is_local=False)):
+        await server.registry.register(Instance(service, "a", "127.0.0.1", port), ttl_ms=0)
+
+
+class Client:
+    """A gRPC client with one stream."""
+
+    def __init__(self, call: Any) -> None:
+        self.call = call
+
+    async def request(self, kind: str, name: str, **fields: str) -> None:
+        request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=[name], **fields)
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            await self.call.write(request.SerializeToString())
+
+    async def receive(self) -> Any:
+        return discovery_pb2.DiscoveryResponse.FromString(await self.call.read())
+
+    async def resolve(self, service: str) -> set[int]:
+        """Request a listener and then the endpoints, as gRPC does, and return the ports."""
+        for kind in (LDS, EDS):
+            await self.request(kind, service)
+            response = await self.receive()
+            await self.request(kind, service, response_nonce=response.nonce)
+        return ports(response)
+
+    async def status(self) -> str:
+        with contextlib.suppress(grpc.RpcError):
+            while await self.call.read():
+                pass
+        return f"{(await self.call.code()).name}: {await self.call.details()}"
+
+
+@contextlib.asynccontextmanager
+async def client_of(
+    agent: RunningAgent, token: str = "", *metadata: tuple[str, str], method: str = ADS
+) -> AsyncIterator[Client]:
+    async with grpc.aio.insecure_channel(agent.agent.addresses["xds"]) as channel:
+        sent = [("x-consul-token", token), *metadata]
+        yield Client(channel.stream_stream(method)(metadata=sent, timeout=TIMEOUT_S))
+
+
+async def resolve(agent: RunningAgent, service: str, token: str = "") -> set[int]:
+    async with client_of(agent, token) as client:
+        return await client.resolve(service)
+
+
+async def refusal(agent: RunningAgent, token: str = "", *metadata: tuple[str, str]) -> str:
+    async with client_of(agent, token, *metadata) as client:
+        await client.request(LDS, "web")
+        return await client.status()
+
+
+async def cut(relay: Relay, agent: RunningAgent) -> None:
+    relay.cut()
+    await agent.wait_for_sync(is_in_sync=False)
+
+
+def tunnels_of(server: LocalServer) -> int:
+    (listener,) = (each for each in server._listeners if isinstance(each, XdsListener))
+    return len(listener.server._tunnels)
+
+
+async def test_stream_uses_its_own_token_or_the_default(
+    server: LocalServer, agent: RunningAgent
+) -> None:
+    token = await allow(server, "db", resolve=("db",))
+
+    assert await resolve(agent, "web") == {1}
+    assert await resolve(agent, "db") == set()
+    assert await resolve(agent, "web", token) == set()
+    assert await resolve(agent, "db", token) == {2}
+    await wait_until(lambda: not tunnels_of(server), "the node has ended the streams")
+
+
+@pytest.mark.parametrize("header", ["x-forwarded-for", "x-forwarded-proto", "waypost-probe"])
+async def test_relayed_stream_gets_neither_the_default_token_nor_local_grants(
+    server: LocalServer, agent: RunningAgent, header: str
+) -> None:
+    await administer(server, "allow", "local", Grants(resolve=("*",)))
+
+    assert (await refusal(agent, "", (header, "1"))).startswith("UNAUTHENTICATED")
+
+
+def test_other_machines_get_no_default_token_and_may_send_none() -> None:
+    policy = ClientPolicy(Hosts(), has_default_token=True, default_token_from=(), tokens_from=())
+
+    assert policy.token_of_stream({}, "10.0.0.9", True) == NO_TOKEN
+    with pytest.raises(Denied, match="--tokens-from"):
+        policy.token_of_stream({"x-consul-token": "secret"}, "10.0.0.9", True)
+
+
+async def test_stream_ends_when_the_default_token_is_replaced(
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(xds, "TOKEN_S", 0.01)
+    async with client_of(agent) as client:
+        await client.resolve("web")
+        agent.agent._default_token = await allow(server, "other")
+
+        assert "default token has changed" in await client.status()
+    assert await resolve(agent, "db") == {2}
+
+
+async def test_unknown_method_is_unimplemented(agent: RunningAgent) -> None:
+    for method in ("/envoy.service.secret.v3.Secrets/Stream", "/other.Service/Method"):
+        async with client_of(agent, method=method) as client:
+            assert (await client.status()).startswith("UNIMPLEMENTED")
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_node_without_xds_is_reported() -> None:
+    async with running_server() as node, running(node.native_address, xds_port=0) as agent:
+        assert "Start the nodes with --xds-port" in await refusal(agent)
+
+
+@pytest.mark.usefixtures("no_hold", "no_wait")
+async def test_reconnecting_client_waits_for_a_node_and_gets_no_cached_resources(
+    server: LocalServer, relay: Relay, agent: RunningAgent
+) -> None:
+    async with client_of(agent) as client:
+        await client.resolve("web")
+        await cut(relay, agent)
+        assert (await client.status()).startswith("UNAVAILABLE")
+    await register(server, "web", 3)
+
+    async with client_of(agent) as client:
+        await client.request(EDS, "web", version_info="other.1")
+        await client.call.initial_metadata()
+        relay.switch(server.native_address)
+
+        assert ports(await client.receive()) == {3}
+
+
+@pytest.mark.usefixtures("no_wait")
+async def test_new_client_gets_current_cached_resources_until_the_outage_ends(
+    server: LocalServer, relay: Relay, agent: RunningAgent
+) -> None:
+    await resolve(agent, "web")
+    await wait_until(lambda: not tunnels_of(server), "the client has left")
+    await register(server, "web", 3)
+    cache, revision = agent.agent._lookups.cache, server.node.revision
+    await wait_until(lambda: next(iter(cache)).revision >= revision, "the entry is refreshed")
+    await cut(relay, agent)
+
+    async with client_of(agent) as client:
+        assert await client.resolve("web") == {3}
+        relay.switch(server.native_address)
+        assert "reached the registry again" in await client.status()
+
+
+@pytest.mark.usefixtures("no_wait")
+async def test_cached_resources_belong_to_their_token(
+    server: LocalServer, relay: Relay, agent: RunningAgent
+) -> None:
+    await resolve(agent, "db", await allow(server, "db"))
+    await resolve(agent, "db")
+    await cut(relay, agent)
+
+    assert await resolve(agent, "db") == set()
+
+
+async def test_expired_token_reads_the_cache_and_a_revoked_one_does_not(
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await allow_briefly(server, "brief", Grants(resolve=("*",)))
+    await resolve(agent, "web", TOKEN)
+    await expire(server)
+
+    assert await resolve(agent, "web", TOKEN) == {1}
+    monkeypatch.setattr(forwarding, "HOLD_S", 0)
+    assert "expired" in await refusal(agent, TOKEN)
+    await administer(server, "revoke", "brief")
+    assert (await refusal(agent, TOKEN)).startswith("UNAUTHENTICATED")
+    assert not agent.agent._lookups.cache
+
+
+async def test_tenant_cannot_take_all_streams(server: LocalServer, agent: RunningAgent) -> None:
+    agent.agent._tracker.capacities["xds"] = 4
+    token = await subject(server, "a@hostile")
+    async with client_of(agent, token) as client:
+        await client.resolve("web")
+
+        assert (await refusal(agent, token)).startswith("RESOURCE_EXHAUSTED")
+        assert await resolve(agent, "web") == {1}
+
+
+async def test_node_ends_the_stream_of_a_silent_agent(
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(xds, "TOKEN_S", tunnel.PING_S)
+    async with client_of(agent) as client:
+        await client.resolve("web")
+        monkeypatch.setattr(tunnel, "PING_S", 0.01)
+        await client.request(LDS, "web", response_nonce="0")
+
+        assert (await client.status()).startswith("UNAVAILABLE")
+    await wait_until(lambda: not tunnels_of(server), "the node has ended the stream")
