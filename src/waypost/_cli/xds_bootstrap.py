@@ -1,8 +1,8 @@
 """The ``waypost xds-bootstrap`` command, which prints the xDS bootstrap file for a gRPC client.
 
-Where possible, multiple nodes are combined into one ``ipv4:`` or ``ipv6:`` target. Every gRPC
-implementation fails over between the addresses of a target, but only some use more than the first
-entry of the server list.
+A client fails over between the addresses of one target. It uses a further entry of the server list
+only while it has no resources. Only Python and Node accept a target that lists addresses, and only
+Python and Go read the certificates. The command says what a file cannot do.
 
 Sources: gRFC A27 (bootstrap), gRFC A71 (fallback), and "ipv4" and "ipv6" in gRPC Name Resolution.
 """
@@ -12,21 +12,34 @@ import ipaddress
 import json
 import os
 import socket
+import ssl
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from waypost._cli.options import SERVER_DEFAULT, is_given
+from waypost._cli.terminal import warn
 from waypost._client.admin import read_certificate
 from waypost._protocol.certificates import generate_key, key_pem, signing_request
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost._protocol.identities import sha256_of
+from waypost._protocol.ip import is_loopback
 from waypost._server.pki.private_files import replace_private
 
 XDS_PORT: Final = 8502
 XDS_TLS_PORT: Final = 8503
+_WITH_LISTS: Final = ("python", "node")
+_WITH_CERTIFICATES: Final = ("python", "go")
+_PROBE_S: Final = 2.0
+"""How long a node may take to present its certificate. The check only produces a warning."""
+_AGENT: Final = f"an agent ('waypost agent --xds-port {XDS_PORT}') without --server and --tls"
+_FIX: Final = f"Use {_AGENT}, or pass one DNS name for all nodes as --server."
+
+_Address = tuple[str, int]
 
 
 @click.command("xds-bootstrap")
@@ -36,7 +49,13 @@ XDS_TLS_PORT: Final = 8503
     default=f"127.0.0.1:{XDS_PORT}",
     show_default=True,
     metavar="HOST:PORT",
-    help="The xDS address of a node (see 'serve --xds-port'). Separate multiple nodes with commas.",
+    help="The xDS address of an agent, or a DNS name for all nodes. Separate several nodes with "
+    "commas.",
+)
+@click.option(
+    "--language",
+    type=click.Choice(["go", "java", "node", "python"]),
+    help="Write the file for this gRPC library, and fail if it cannot work there.",
 )
 @click.option("--zone", default="", help="The zone that the client runs in.")
 @click.option(
@@ -47,12 +66,17 @@ XDS_TLS_PORT: Final = 8503
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="For a secured registry, write a client certificate for the token in $WAYPOST to "
-    "this directory. Without --server, the client connects to the nodes in $WAYPOST on "
-    f"port {XDS_TLS_PORT}.",
+    help="Connect to secured nodes without an agent, and write a client certificate for the "
+    "token in $WAYPOST to this directory. Without --server, the client connects to the nodes in "
+    f"$WAYPOST on port {XDS_TLS_PORT}.",
 )
-def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) -> int:
+def xds_bootstrap(
+    servers: str, language: str | None, zone: str, client_id: str, folder: Path | None
+) -> int:
     """Print the xDS bootstrap file for a gRPC client.
+
+    By default, the client uses the agent on its machine, which works in every language. The
+    command warns if the client would not survive the loss of a node.
 
     \b
         waypost xds-bootstrap > bootstrap.json
@@ -60,12 +84,22 @@ def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) 
     """
     files = None
     if folder is not None:
+        if language not in (None, *_WITH_CERTIFICATES):
+            raise click.UsageError(f"The gRPC library for {language} cannot use --tls. Use {_AGENT}.")
         connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
         files = asyncio.run(write_certificate(connection_string, folder))
         if not is_given("servers"):
             nodes = parse_connection_string(connection_string).addresses
             servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
-    print(json.dumps(bootstrap_of(servers, zone, client_id, files), indent=2))
+    addresses = _addresses(servers)
+    warnings = [_failover_warning(addresses, language, has_tls=files is not None)]
+    if files is not None:
+        warnings += _certificate_warnings(addresses, files["ca_certificate_file"])
+        if language is None:
+            warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
+    print(json.dumps(bootstrap_of(servers, zone, client_id, files, language), indent=2))
+    for warning in filter(None, warnings):
+        warn(warning)
     return 0
 
 
@@ -87,13 +121,13 @@ async def write_certificate(connection_string: str, folder: Path) -> dict[str, s
 
 
 def bootstrap_of(
-    servers: str, zone: str = "", client_id: str = "", tls: dict[str, str] | None = None
+    servers: str,
+    zone: str = "",
+    client_id: str = "",
+    tls: dict[str, str] | None = None,
+    language: str | None = None,
 ) -> dict[str, Any]:
     """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
-    addresses = [_address(one.strip()) for one in servers.split(",")]
-    # With TLS, list each node as a separate target. gRPC verifies the server's certificate against
-    # the target name, which would fail for a target that combines several addresses.
-    groups = [[each] for each in addresses] if tls else [addresses]
     return {
         "xds_servers": [
             {
@@ -101,8 +135,7 @@ def bootstrap_of(
                 "channel_creds": [{"type": "tls", "config": tls} if tls else {"type": "insecure"}],
                 "server_features": ["xds_v3"],
             }
-            for group in groups
-            for uri in _targets(group)
+            for uri in _targets(_addresses(servers), language, has_tls=tls is not None)
         ],
         "node": {
             "id": client_id or socket.gethostname(),
@@ -112,7 +145,11 @@ def bootstrap_of(
     }
 
 
-def _address(text: str) -> tuple[str, int]:
+def _addresses(servers: str) -> list[_Address]:
+    return list(dict.fromkeys(_address(one.strip()) for one in servers.split(",")))
+
+
+def _address(text: str) -> _Address:
     try:
         return parse_host_port(text, XDS_PORT)
     except ValueError:
@@ -122,14 +159,12 @@ def _address(text: str) -> tuple[str, int]:
         ) from None
 
 
-def _targets(addresses: list[tuple[str, int]]) -> list[str]:
-    """Format addresses as gRPC targets.
-
-    If all addresses are IPv4, or all are IPv6, they are combined into a single target.
-    """
+def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) -> list[str]:
+    """Format addresses as gRPC targets, and combine them if the client accepts that."""
     versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
-    if len(shown) == 1 or len(versions) > 1 or 0 in versions:
+    # With TLS, gRPC would compare the server's certificate with the whole list.
+    if has_tls or language not in _WITH_LISTS or len(shown) == 1 or versions not in ({4}, {6}):
         return shown
     return [f"ipv{versions.pop()}:{','.join(shown)}"]
 
@@ -139,3 +174,52 @@ def _version(host: str) -> int:
         return ipaddress.ip_address(host).version
     except ValueError:
         return 0
+
+
+def _failover_warning(addresses: list[_Address], language: str | None, *, has_tls: bool) -> str:
+    """Return the failure that a client would not survive, or "" for the agent's address."""
+    (host, _), *others = addresses
+    if len(_targets(addresses, language, has_tls=has_tls)) > 1:
+        may_combine = len(_targets(addresses, _WITH_LISTS[0], has_tls=has_tls)) == 1
+        hint = " For Python or Node, --language also helps." * (may_combine and not language)
+        return (
+            "This file cannot fail over, because a running client stays with its first node. "
+            f"{_FIX}{hint}"
+        )
+    if not others and not has_tls and is_loopback(host):
+        return ""
+    if others or max(Counter(map(_version, _resolve(host))).values(), default=0) > 1:
+        return (
+            "The client fails over if its node stops, but it needs five minutes to notice a node "
+            f"that hangs. To shorten that to seconds, use {_AGENT}."
+        )
+    return (
+        f"This file cannot fail over, unless {host} is an agent or stands for several nodes where "
+        f"the client runs. {_FIX}"
+    )
+
+
+def _resolve(host: str) -> list[str]:
+    try:
+        results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return []
+    return sorted({str(address[0]) for *_, address in results})
+
+
+def _certificate_warnings(addresses: list[_Address], ca_file: str) -> Iterator[str]:
+    """Yield a message for each reachable node whose certificate the client would reject."""
+    context = ssl.create_default_context(cafile=ca_file)
+    for host, port in addresses:
+        for ip in _resolve(host):
+            try:
+                with socket.create_connection((ip, port), _PROBE_S) as connection:
+                    context.wrap_socket(connection, server_hostname=host).close()
+            except ssl.SSLCertVerificationError as error:
+                yield (
+                    f"The client will reject the node at {join_host_port(ip, port)}. "
+                    f"{error.verify_message.rstrip('.')}. Start the nodes with --public-name "
+                    f"{host}, or check their --tls-cert."
+                )
+            except OSError:
+                pass  # The client may run elsewhere or later.

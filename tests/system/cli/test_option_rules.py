@@ -63,7 +63,7 @@ bench renew: --connections --window --seconds
 bench resolve: --linearizable --connections --window --seconds
 bench watch: --rate --connections --window --seconds
 bench write: --connections --window --seconds
-xds-bootstrap: --zone --id --tls
+xds-bootstrap: --language --zone --id --tls
 """
 COMMON = {"--server", "--data-dir", "--secret-file", "--json"}
 
