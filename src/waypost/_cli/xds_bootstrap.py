@@ -85,7 +85,9 @@ def xds_bootstrap(
     files = None
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
-            raise click.UsageError(f"The gRPC library for {language} cannot use --tls. Use {_AGENT}.")
+            raise click.UsageError(
+                f"The gRPC library for {language} cannot use --tls. Use {_AGENT}."
+            )
         connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
         files = asyncio.run(write_certificate(connection_string, folder))
         if not is_given("servers"):

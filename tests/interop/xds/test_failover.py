@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
+from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, Envoy
 from tests.support.clients.xds.providers import Provider
-from tests.support.clients.xds.secured_cluster import SecuredCluster
+from tests.support.clients.xds.secured_cluster import HOSTS, NAME, SecuredCluster
 from tests.support.waiting import poll_until
 
 CHANGE_S = 10
@@ -82,5 +82,47 @@ def test_every_client_follows_a_split_and_survives_each_node(cluster: SecuredClu
             kind: stack.enter_context(cluster.grpc_client(kind, "rpc")) for kind in GRPC_CLIENTS
         }
         callers["envoy"] = stack.enter_context(cluster.envoy("web"))
+        through_agent = Envoy(cluster.directory / "local", [cluster.agent["xds"]], "web", "GRPC")
+        callers["envoy through the agent"] = stack.enter_context(through_agent)
         check_split(cluster, callers)
         check_losses(cluster, callers, "kill", "hang")
+
+
+def test_one_name_for_all_nodes_survives_each_killed_node(cluster: SecuredCluster) -> None:
+    """Java and Node cannot authenticate, so they connect as on an open cluster."""
+    cluster.run("allow", "anyone", "--resolve", "rpc")
+    hosts = cluster.directory / "hosts"
+    hosts.write_text("".join(f"{host} {NAME}\n" for host in HOSTS.values()))
+    with contextlib.ExitStack() as stack:
+        callers: dict[str, Caller] = {}
+        for kind, make in GRPC_CLIENTS.items():
+            client = make(cluster.directory / kind, [f"{NAME}:{cluster.xds_port}"], "xds:///rpc")
+            if kind in ("grpcio", "grpc-go"):
+                options = ["--tls", str(cluster.directory / kind)]
+                options += ["--server", f"{NAME}:{cluster.xds_tls_port}"]
+                client.write_bootstrap(*options, server=cluster.shop)
+            client.use_hosts(hosts)
+            callers[kind] = stack.enter_context(client)
+        split(cluster, "new=100")
+        wait_for(callers, {"new"}, may_fail=True)
+        check_losses(cluster, callers, "kill")
+
+
+def test_clients_start_during_an_outage_and_follow_afterwards(cluster: SecuredCluster) -> None:
+    split(cluster, "new=100")
+    with cluster.grpc_client("grpcio", "rpc") as earlier:
+        wait_for({"grpcio": earlier}, {"new"}, may_fail=True)
+    for node in cluster.nodes.values():
+        node.kill()
+
+    with contextlib.ExitStack() as stack:
+        callers = {
+            kind: stack.enter_context(cluster.grpc_client(kind, "rpc")) for kind in GRPC_CLIENTS
+        }
+        wait_for(callers, {"new"}, may_fail=True)
+        for node in cluster.nodes.values():
+            node.begin()
+        for node in cluster.nodes.values():
+            node.wait_ready()
+        split(cluster, "old=100")
+        wait_for(callers, {"old"})

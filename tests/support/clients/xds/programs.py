@@ -17,6 +17,7 @@ import yaml
 from tests.support.clients.program import Program
 from tests.support.downloads import cached, go_program, java_class_path, node_command
 from tests.support.ports import free_ports
+from tests.support.processes import Cli
 
 HERE = Path(__file__).parent
 PYTHON_CLIENT = (sys.executable, str(HERE / "grpc_client.py"))
@@ -51,17 +52,25 @@ class Caller(Protocol):
 class GrpcClient(Program):
     """A proxyless gRPC client."""
 
-    def __init__(self, directory: Path, command: list[str], nodes: list[str], target: str) -> None:
-        directory.mkdir(exist_ok=True)
-        bootstrap = directory / "bootstrap.json"
-        printed = subprocess.run(
-            [sys.executable, "-m", "waypost", "xds-bootstrap", "--server", ",".join(nodes)],
-            capture_output=True,
-            check=True,
-        )
-        bootstrap.write_bytes(printed.stdout)
-        env = {**os.environ, "GRPC_XDS_BOOTSTRAP": str(bootstrap)}
+    def __init__(
+        self, directory: Path, command: list[str], nodes: list[str], target: str, language: str
+    ) -> None:
+        self._bootstrap, self._language = directory / "bootstrap.json", language
+        env = {**os.environ, "GRPC_XDS_BOOTSTRAP": str(self._bootstrap)}
         super().__init__(directory, [*command, target], env=env, is_interactive=True)
+        self.write_bootstrap("--server", ",".join(nodes))
+
+    def write_bootstrap(self, *options: str, server: str | None = None) -> None:
+        """Replace the bootstrap file before the client starts."""
+        cli = Cli(self._directory)
+        result = cli.run("xds-bootstrap", "--language", self._language, *options, server=server)
+        assert result.code == 0, result
+        self._bootstrap.write_text(result.out)
+
+    def use_hosts(self, file: Path) -> None:
+        """Let the client see a file as /etc/hosts. This needs root."""
+        script = 'mount --bind "$0" /etc/hosts; exec "$@"'
+        self._command = ["unshare", "--mount", "sh", "-ec", script, str(file), *self._command]
 
     def call(self, count: int, pin: str = "") -> CallCounts:
         """Make ``count`` calls in sequence."""
@@ -73,24 +82,26 @@ class GrpcClient(Program):
 
 def python_client(directory: Path, nodes: list[str], target: str) -> GrpcClient:
     """Return a client that uses ``grpcio``."""
-    return GrpcClient(directory, list(PYTHON_CLIENT), nodes, target)
+    return GrpcClient(directory, list(PYTHON_CLIENT), nodes, target, "python")
 
 
 def js_client(directory: Path, nodes: list[str], target: str) -> GrpcClient:
     """Return a client that uses ``@grpc/grpc-js`` and ``@grpc/grpc-js-xds``."""
     command = node_command(directory, HERE / "grpc_client.js", *GRPC_JS)
-    return GrpcClient(directory, command, nodes, target)
+    return GrpcClient(directory, command, nodes, target, "node")
 
 
 def go_client(directory: Path, nodes: list[str], target: str) -> GrpcClient:
     """Return a client that uses grpc-go."""
-    return GrpcClient(directory, [go_program(HERE / "grpc_client.go", GRPC_GO)], nodes, target)
+    command = [go_program(HERE / "grpc_client.go", GRPC_GO)]
+    return GrpcClient(directory, command, nodes, target, "go")
 
 
 def java_client(directory: Path, nodes: list[str], target: str) -> GrpcClient:
     """Return a client that uses grpc-java."""
     class_path = java_class_path(HERE / "pom.xml", HERE / "GrpcClient.java")
-    return GrpcClient(directory, [*SMALL_JAVA, "-cp", class_path, "GrpcClient"], nodes, target)
+    command = [*SMALL_JAVA, "-cp", class_path, "GrpcClient"]
+    return GrpcClient(directory, command, nodes, target, "java")
 
 
 GRPC_CLIENTS = {
@@ -252,7 +263,7 @@ def _configuration(
     ads = {
         "api_type": api,
         "transport_api_version": "V3",
-        "grpc_services": [{"envoy_grpc": {"cluster_name": "waypost"}}],
+        "grpc_services": [{"envoy_grpc": {"cluster_name": "waypost", "skip_envoy_headers": True}}],
     }
     listener = {
         "name": "in",

@@ -10,7 +10,7 @@ from tests.support.clients.xds.programs import GRPC_CLIENTS, Envoy, GrpcClient
 from tests.support.ports import free_ports
 from tests.support.processes import Cli, NodeProcess
 
-NAME = "registry.test"
+NAME = "registry.invalid"
 """A name that the certificates of all nodes cover."""
 HOSTS = {"a": "127.0.0.2", "b": "127.0.0.3", "c": "127.0.0.4"}
 
@@ -27,11 +27,11 @@ class SecuredCluster(contextlib.ExitStack):
         self._secret = directory / "secret"
         self._secret.touch(0o600)
         self._secret.write_text(self.cli.run("cluster", "secret").out)
-        self.xds_tls_port, self.https_port, *ports = free_ports(5)
+        self.xds_port, self.xds_tls_port, self.https_port, *ports = free_ports(6)
         addresses = {name: f"{HOSTS[name]}:{port}" for name, port in zip(HOSTS, ports, strict=True)}
         members = ",".join(f"{name}={address}" for name, address in addresses.items())
         options += ("--cluster", members, "--secret-file", str(self._secret), "--public-name", NAME)
-        options += ("--https-port", str(self.https_port))
+        options += ("--https-port", str(self.https_port), "--xds-port", str(self.xds_port))
         options += ("--xds-tls-port", str(self.xds_tls_port))
         self.nodes = {
             name: NodeProcess(
