@@ -177,7 +177,7 @@ class _Relay:
                 return await self._relay(tunnel)
         self._cache.honor_refusal(self._token, refusal)
         if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
-            return await self._serve_cached(partial(asyncio.sleep, forwarding.HOLD_S, refusal))
+            return await self._serve_cached(lambda: asyncio.sleep(forwarding.HOLD_S, refusal))
         return refusal
 
     async def _wait_for_node(self) -> Status:
