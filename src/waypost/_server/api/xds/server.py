@@ -86,6 +86,11 @@ _ROOM_S: Final = 0.1
 
 The interval is short compared with the time that those responses need.
 """
+_DISMISS_NS: Final = 30_000_000_000
+"""How often a node without a quorum ends its streams, so that Envoy tries another node.
+
+If no node has a quorum, all clients reconnect this often. The node still serves them in between.
+"""
 _UNREAD: Final = "bytes of unread xDS responses"
 STOP_S: Final = 0.2
 """The time that the gRPC server waits for open streams during shutdown.
@@ -160,6 +165,8 @@ class XdsServer:
         self._front: TlsFront | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
+        self._dismissals = self._dismisses_ns = 0
+        node.on_tick.append(self._dismiss_if_cut_off)
         registry.metrics.add(self.streams.metrics)
 
     async def start(self, port: int) -> tuple[str, int]:
@@ -229,7 +236,7 @@ class XdsServer:
             with self.admitted(context, is_behind_front, "xDS report streams") as admitted:
                 principal, client_info = admitted
                 ACCOUNT.set(client_info.account)
-                check = partial(self.check_principal, principal)
+                check = self.check_for(principal)
                 stream = ReportStream(kind, self._features, self._report_budget, admitted, check)
                 with self._report_budget.opened(client_info.account):
                     await stream.run(context)
@@ -291,7 +298,27 @@ class XdsServer:
             with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
 
-    def check_principal(self, principal: Principal | None) -> None:
+    def check_for(self, principal: Principal | None) -> Callable[[], None]:
+        """Return a function that raises an error once a stream that opens now must end."""
+        dismissals = self._dismissals
+
+        def check() -> None:
+            if self._dismissals != dismissals:
+                raise Unavailable("This node has lost contact with a quorum. Try another node.")
+            self._check_principal(principal)
+
+        return check
+
+    def _dismiss_if_cut_off(self) -> None:
+        """End the open streams, because their clients would miss the changes of the other nodes."""
+        if not self._node.is_cut_off:
+            self._dismisses_ns = 0
+        elif (now_ns := self._node.clock()) >= self._dismisses_ns:
+            self._dismisses_ns = now_ns + _DISMISS_NS
+            self._dismissals += 1
+            self.streams.wake_all()
+
+    def _check_principal(self, principal: Principal | None) -> None:
         """Raise an error if a client's access has changed since its stream was opened."""
         if principal is None:
             if self.mode == "enforced":
@@ -350,6 +377,7 @@ class _StreamHandler:
         self.stream: SotwStream | DeltaStream
         self._principal: Principal | None = None
         self._client_info: ClientInfo
+        self._check: Callable[[], None]
         self._size = 0
         self._client = ""
         self._due = asyncio.Event()
@@ -369,6 +397,7 @@ class _StreamHandler:
             with self._server.admitted(self._context, is_behind_front) as admitted:
                 self._principal, self._client_info = admitted
                 ACCOUNT.set(self._client_info.account)
+                self._check = self._server.check_for(self._principal)
                 self.stream = self._make(self._server.filtered_for(self._principal))
                 streams.begin(self)
                 # Otherwise the first write sends the headers. If that write is canceled, grpcio
@@ -420,7 +449,7 @@ class _StreamHandler:
     async def _write(self) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
         while True:
-            self._server.check_principal(self._principal)
+            self._check()
             self._due.clear()
             while (response := await self._take()) is not None:
                 self._server.streams.responses += 1
@@ -435,7 +464,7 @@ class _StreamHandler:
         cache = self._server.streams.cache
         async for kind, name in cooperatively(self.stream.due()):
             await cache.prepare(kind, name)
-        self._server.check_principal(self._principal)
+        self._check()
         outdated = [
             service_of(name) for kind, name in self.stream.due() if cache.is_outdated(kind, name)
         ]

@@ -54,6 +54,22 @@ def test_change_is_pushed_with_its_revision(registry: Registry, stream: Stream) 
     assert second.version_info == f"{node.cluster}.3"
 
 
+def test_node_without_a_quorum_ends_its_streams_but_serves_new_ones(
+    registry: Registry, stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream.request(EDS, "orders")
+    stream.respond(stream.receive(), "orders")
+
+    monkeypatch.setattr(registry.server.node.freshness, "is_cut_off", lambda: True)
+
+    with pytest.raises(grpc.RpcError, match="lost contact with a quorum"):
+        stream.receive()
+    again = Stream(registry)
+    again.request(EDS, "orders")
+    assert again.receive().resources
+    again.end()
+
+
 def test_changes_before_an_ack_are_coalesced(registry: Registry, stream: Stream) -> None:
     stream.request(EDS, "orders")
     first = stream.receive()
