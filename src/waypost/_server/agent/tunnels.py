@@ -29,7 +29,7 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, describe, tenant_of
-from waypost._server.transport.relay import Stream
+from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import (
     Overloaded,
     TimedOut,
@@ -228,7 +228,7 @@ class _Tunnel(asyncio.Protocol):
         """Stop parsing HTTP, and return the connection's reader and writer."""
         if self._transport is None or self._transport.is_closing():
             raise NotSent("The node closed the connection.")
-        protocol = asyncio.StreamReaderProtocol(reader := asyncio.StreamReader())
+        protocol = QuietStreamProtocol(reader := asyncio.StreamReader())
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         loop = asyncio.get_running_loop()

@@ -151,10 +151,11 @@ class _Relay:
             try:
                 return await self._attempt()
             except NotSent:
-                is_late = time.monotonic() - began_s >= lookups.STALE_AFTER_S
+                may_hold = forwarding.may_hold(session, began_s)
+                is_late = not may_hold or time.monotonic() - began_s >= lookups.STALE_AFTER_S
                 if is_late and await self._has_cached_response():
                     return await self._serve_cached(self._wait_for_node)
-                if not forwarding.may_hold(session, began_s):
+                if not may_hold:
                     if session.is_in_sync or session.refusal is not None:
                         raise
                     if not self._method.startswith(SERVICE):
@@ -203,7 +204,7 @@ class _Relay:
     # Without a node
 
     async def _has_cached_response(self) -> bool:
-        """Return True if the cache can respond to the first request. Only one call checks that."""
+        """Return True if the cache can respond to the first request. Later calls return False."""
         if not self._is_cacheable or self._first is not None:
             return False
         self._first = await self._read()

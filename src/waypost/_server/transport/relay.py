@@ -9,6 +9,16 @@ _CHUNK_BYTES: Final = 64 << 10
 """The maximum number of bytes per read. The value matches asyncio's default stream limit."""
 
 
+class QuietStreamProtocol(asyncio.StreamReaderProtocol):
+    """A protocol whose reader sees a reset as the end of the data.
+
+    Otherwise, the reader would lose its buffered data, and asyncio may log the error.
+    """
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        super().connection_lost(None)
+
+
 async def relay(one: Stream, other: Stream) -> None:
     """Copy data both ways with backpressure until either side closes, then close both sides."""
     tasks = [

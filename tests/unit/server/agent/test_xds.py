@@ -30,7 +30,7 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import XdsListener
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import principal_of, using_principal
-from waypost.errors import Denied
+from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
 ADS = f"/{SERVICE}/StreamAggregatedResources"
@@ -211,6 +211,17 @@ async def test_new_client_gets_current_cached_resources_until_the_outage_ends(
         assert await client.resolve("web") == {3}
         relay.switch(server.native_address)
         assert "reached the registry again" in await client.status()
+
+
+async def test_cache_serves_an_agent_that_a_new_registry_refuses(
+    relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await resolve(agent, "web")
+    await cut(relay, agent)
+    monkeypatch.setattr(agent.agent.session, "_try_report", asyncio.Event().wait)
+    agent.agent.session.refusal = Unauthenticated("The token is unknown.")
+
+    assert await resolve(agent, "web") == {1}
 
 
 @pytest.mark.usefixtures("no_wait")

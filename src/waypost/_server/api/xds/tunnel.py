@@ -21,7 +21,7 @@ from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.transport.relay import Stream
+from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import Overloaded, TokenExpired, Unavailable, repr_without
 from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
@@ -155,7 +155,7 @@ class TunneledCall:
         raise grpc.aio.AbortError
 
 
-class TunnelProtocol(asyncio.StreamReaderProtocol):
+class TunnelProtocol(QuietStreamProtocol):
     """The node's end of a tunnel. As in gRPC, the handler is canceled if the client leaves."""
 
     def __init__(
