@@ -17,7 +17,12 @@ import pytest
 import waypost
 from benchmarks.checks import cpu_s
 from tests.support.clients.xds import reports
-from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, SecuredDocumentedEnvoy
+from tests.support.clients.xds.programs import (
+    GRPC_CLIENTS,
+    Caller,
+    SecuredDocumentedEnvoy,
+    python_client,
+)
 from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.ports import free_ports
@@ -52,6 +57,10 @@ def start_versions(cluster: SecuredCluster, kind: str) -> tuple[Provider, Provid
     caller: Caller
     if kind == "envoy":
         caller = start_envoy(cluster)
+    elif kind == "grpc-through-envoy":
+        target = start_envoy(cluster).address
+        client = python_client(cluster.directory / kind, cluster.xds_tls, target)
+        caller = cluster.enter_context(client)
     else:
         caller = cluster.enter_context(cluster.grpc_client(kind, "orders"))
     poll_until(lambda: caller.call(5) == {"old": 5}, caller.log)
@@ -59,7 +68,10 @@ def start_versions(cluster: SecuredCluster, kind: str) -> tuple[Provider, Provid
 
 
 def roll_out(cluster: SecuredCluster, caller: Caller, *options: str) -> dict[str, Any]:
-    """Make at most 100 calls per second until the rollout ends, and return its status."""
+    """Make at most 100 calls per second until the rollout ends, and return its status.
+
+    The key "calls" has the results that the caller has seen.
+    """
     began_s, calls = time.monotonic(), Counter[str]()
     cluster.run("rollout", "orders", "--to", "new", "--steps", "10,100", "--no-wait", *options)
     while True:
@@ -72,7 +84,7 @@ def roll_out(cluster: SecuredCluster, caller: Caller, *options: str) -> dict[str
         assert elapsed_s < ROLLBACK_S, (status, calls, caller.log())
         if status["state"] != "running":
             print(f"{status['state']} after {elapsed_s:.0f} s: {status['why']} {calls}")
-            return status
+            return status | {"calls": calls}
 
 
 def admin_at(cluster: SecuredCluster, node: str) -> str:
@@ -87,7 +99,7 @@ def traffic_of(cluster: SecuredCluster, service: str = "orders") -> dict[str, An
     return traffic
 
 
-@pytest.mark.parametrize("kind", [*GRPC_CLIENTS, "envoy"])
+@pytest.mark.parametrize("kind", [*GRPC_CLIENTS, "envoy", "grpc-through-envoy"])
 def test_version_that_fails_a_fifth_of_its_calls_is_rolled_back(
     cluster: SecuredCluster, kind: str
 ) -> None:
@@ -99,6 +111,17 @@ def test_version_that_fails_a_fifth_of_its_calls_is_rolled_back(
     assert status["state"] == "rolled_back"
     assert "fails more often" in status["why"]
     poll_until(lambda: caller.call(100) == {"old": 100}, caller.log)
+
+
+def test_retries_do_not_hide_a_failing_version(cluster: SecuredCluster) -> None:
+    _, new, envoy = start_versions(cluster, "envoy")
+    new.fails_every, new.resets = 5, True
+
+    status = roll_out(cluster, envoy)
+
+    assert status["calls"].keys() == {"old", "new"}
+    assert status["state"] == "rolled_back"
+    assert "reset" in status["why"]
 
 
 def test_version_that_is_five_times_slower_is_rolled_back(cluster: SecuredCluster) -> None:

@@ -19,7 +19,9 @@ class Provider:
         self.delay_s = 0.0
         self.fails_every = 0
         """If positive, every call with a multiple of this number gets 503 or ``UNAVAILABLE``."""
-        response, numbers = name.encode(), itertools.count(1)
+        self.resets = False
+        """If true, a failing HTTP request loses its connection instead."""
+        provider, response, numbers = self, name.encode(), itertools.count(1)
 
         def succeeds() -> bool:
             if self.delay_s:
@@ -44,7 +46,11 @@ class Provider:
             disable_nagle_algorithm = True
 
             def do_GET(self) -> None:
-                self.send_response(200 if succeeds() else 503)
+                is_success = succeeds()
+                if provider.resets and not is_success:
+                    self.close_connection = True
+                    return
+                self.send_response(200 if is_success else 503)
                 self.send_header("content-length", str(len(response)))
                 self.end_headers()
                 self.wfile.write(response)
