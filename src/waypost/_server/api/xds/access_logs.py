@@ -129,7 +129,8 @@ class AccessLogs(ReportReader):
             return None
         address = parse("Address", encoded_address).socket_address
         found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
-        return service, *(found or ("", "")), bool(version_of(cluster))
+        instance_id, version = found or ("", "")
+        return service, instance_id, version, bool(version_of(cluster))
 
     def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
         cause = _cause_of(common)
