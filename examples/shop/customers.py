@@ -1,5 +1,6 @@
 """Simulated customers place orders at the storefront, and count the orders that fail."""
 
+import os
 import random
 import sys
 import time
@@ -18,11 +19,15 @@ REPORT_S = 2
 def main() -> None:
     placed = failed = 0
     report_at = 0.0
-    with httpx.Client(transport=waypost.httpx.Transport(), timeout=10) as client:
+    # Customers who use the gateway need no Waypost client.
+    gateway = os.environ.get("SHOP_GATEWAY")
+    transport = httpx.HTTPTransport() if gateway else waypost.httpx.Transport()
+    url = gateway or "http://storefront"
+    with httpx.Client(base_url=url, transport=transport, timeout=10) as client:
         while True:
             order = {"product": random.randint(1, 3), "quantity": random.randint(1, 4)}
             try:
-                client.put(f"http://storefront/orders/{uuid4()}", json=order).raise_for_status()
+                client.put(f"/orders/{uuid4()}", json=order).raise_for_status()
                 placed += 1
             except httpx.HTTPError as error:
                 print(f"An order failed: {error!r}", file=sys.stderr)

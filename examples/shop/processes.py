@@ -70,30 +70,32 @@ def kill(name: str) -> None:
 
 
 def log(name: str) -> str:
-    return (RUN / f"{name}.log").read_text()
+    path = RUN / f"{name}.log"
+    return path.read_text() if path.exists() else ""
 
 
 def wait_for_output(name: str, text: str, *, times: int = 1) -> None:
     """Wait until a process has logged the text, or exit with its log if it fails."""
-    _wait(lambda: log(name).count(text) >= times or not is_running(name))
+    wait(lambda: log(name).count(text) >= times or not is_running(name))
     if log(name).count(text) < times:
         sys.exit(f"{name} did not start. Its output was:\n{log(name)}")
 
 
 def wait_for_all(names: list[str], text: str) -> None:
     """Wait for processes that need each other to start, and report the one that fails first."""
-    _wait(lambda: all(text in log(name) for name in names) or not all(map(is_running, names)))
+    wait(lambda: all(text in log(name) for name in names) or not all(map(is_running, names)))
     for name in sorted(names, key=is_running):
         wait_for_output(name, text)
 
 
 def _wait_for_exit(name: str) -> None:
-    _wait(lambda: not is_running(name))
+    wait(lambda: not is_running(name))
     if is_running(name):
         sys.exit(f"{name} did not exit. See {RUN / name}.log.")
 
 
-def _wait(is_done: Callable[[], bool]) -> None:
+def wait(is_done: Callable[[], bool]) -> None:
+    """Wait until a condition is true, for at most ``WAIT_S`` seconds."""
     deadline = time.monotonic() + WAIT_S
     while not is_done() and time.monotonic() < deadline:
         time.sleep(0.1)

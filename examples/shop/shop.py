@@ -12,11 +12,14 @@ import time
 from pathlib import Path
 
 import click
+import gateway
+import httpx
 import processes
 from processes import HERE, RUN
 
 # Each node's native and HTTP port. They differ from the defaults, so another registry can run too.
 NODES = {"node-a": (19301, 19501), "node-b": (19302, 19502), "node-c": (19303, 19503)}
+CONSOLE = f"http://127.0.0.1:{NODES['node-c'][1]}"
 SERVICES = {
     "storefront": "uvicorn storefront:app --port 0 --no-access-log",
     "catalog": "gunicorn catalog:app",
@@ -26,6 +29,7 @@ SERVICES = {
 GRANTS = {
     "admin": "--admin",
     "customers": "--resolve storefront",
+    "gateway": "--resolve storefront",
     "storefront": "--register storefront --resolve catalog --resolve payments",
     "catalog": "--register catalog",
     "payments": "--register payments",
@@ -77,6 +81,42 @@ def start_instance(service: str, version: str) -> str:
     return name
 
 
+def token_of(identity: str) -> str:
+    return (RUN / f"{identity}.waypost").read_text().removeprefix("WAYPOST=").partition("@")[0]
+
+
+def start_customers(**variables: str) -> None:
+    earlier_counts = processes.log("customers").count("Orders:")
+    processes.start("customers", "customers", **variables)
+    processes.wait_for_output("customers", "Orders:", times=earlier_counts + 1)
+
+
+def start_gateway() -> None:
+    """Start Traefik, and make the customers use it."""
+    if shutil.which("traefik") is None:
+        sys.exit("The gateway needs Traefik 3. Install it, so that 'traefik' is on your PATH.")
+    processes.start(
+        "gateway",
+        "gateway",
+        WAYPOST=f"@{RUN}/gateway.waypost",
+        SHOP_NODE=CONSOLE,
+        SHOP_TOKEN=token_of("gateway"),
+    )
+    processes.wait(lambda: gateway_has_route() or not processes.is_running("gateway"))
+    if not gateway_has_route():
+        sys.exit(f"The gateway did not start. Its output was:\n{processes.log('traefik')}")
+    if processes.is_running("customers"):
+        processes.stop("customers")
+    start_customers(SHOP_GATEWAY=f"http://{gateway.ADDRESS}")
+
+
+def gateway_has_route() -> bool:
+    with contextlib.suppress(httpx.TransportError):
+        response = httpx.get(f"http://{gateway.ADDRESS}/orders/", trust_env=False)
+        return response.headers.get("server") == "uvicorn"
+    return False
+
+
 def write_environment() -> None:
     """Write the file that sets up another terminal as an admin."""
     (RUN / "env").write_text(
@@ -100,14 +140,12 @@ def open_shop() -> None:
     print("Starting the services...", flush=True)
     for name in [start_instance(service, "1.0") for service in FIRST_INSTANCES]:
         processes.wait_for_output(name, REGISTERED)
-    processes.start("customers", "customers", WAYPOST=f"@{RUN}/customers.waypost")
-    processes.wait_for_output("customers", "Orders:")
+    start_customers(WAYPOST=f"@{RUN}/customers.waypost")
     write_environment()
-    token = (RUN / "admin.waypost").read_text().removeprefix("WAYPOST=").partition("@")[0]
     print(
         "\nThe shop is open.\n\n"
-        f"  Console:      http://127.0.0.1:{NODES['node-c'][1]}/\n"
-        f"  Log in with:  {token}\n"
+        f"  Console:      {CONSOLE}/\n"
+        f"  Log in with:  {token_of('admin')}\n"
         f"  Commands:     source {shlex.quote(os.path.relpath(RUN / 'env'))}\n"
         "  Tutorial:     docs/tutorials/shop.md\n\n"
         "Press Ctrl-C to stop the shop and delete its data.\n",
@@ -158,14 +196,16 @@ def up() -> None:
 
 
 @shop.command()
-@click.argument("name", type=click.Choice([*SERVICES, *NODES]))
+@click.argument("name", type=click.Choice([*SERVICES, *NODES, "gateway"]))
 @click.option("--version", default="1.0", help="The version of the service.")
 def start(name: str, version: str) -> None:
-    """Start another instance of a service, or restart a node."""
+    """Start another instance of a service, restart a node, or start the gateway."""
     if name in NODES:
         earlier_starts = processes.log(name).count(NODE_READY)
         start_node(name)
         processes.wait_for_output(name, NODE_READY, times=earlier_starts + 1)
+    elif name == "gateway":
+        start_gateway()
     else:
         name = start_instance(name, version)
         processes.wait_for_output(name, REGISTERED)

@@ -15,6 +15,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.support.downloads import from_conda
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 from tests.support.processes import Process, run_process
@@ -32,6 +33,11 @@ ROLLED_BACK = 5
 def _private_ports() -> Iterator[None]:
     with private_loopback():  # The shop has fixed ports.
         yield
+
+
+@pytest.fixture(scope="module")  # The download precedes the private network.
+def traefik() -> Path:
+    return Path(from_conda("traefik", "traefik=3.7.1"))
 
 
 class Shell(Process):
@@ -142,6 +148,17 @@ def test_added_service_is_called_through_a_canary(terminal: Shell) -> None:
     assert "call_quotes.py" in terminal.run("jobs -r")
     terminal.follow(clean_up)
     terminal.run("kill %4")
+
+
+def test_storefront_is_rolled_out_behind_a_gateway(terminal: Shell, traefik: Path) -> None:
+    terminal.run(f'PATH="$PATH:{traefik.parent}"')
+
+    output = terminal.follow((ROOT / "docs/tutorials/gateway.md").read_text())
+
+    top = json.loads(output["waypost top storefront"])
+    assert set(top["current"]["sources"]) >= {"log", "provider"}
+    placed, failed = map(int, re.findall(r"(\d+) placed, (\d+) failed", output["shop status"])[0])
+    assert 0 < failed < placed / 10
 
 
 def test_shop_names_a_port_that_is_in_use(tmp_path: Path) -> None:
