@@ -67,7 +67,8 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     if drained.unseen:
         warn(
             f"{drained.unseen} of {output.count_text(drained.watchers, 'watcher')} did not confirm "
-            f"the drain within {deadline:g} s. The instance may still get traffic for a short time."
+            f"the drain within {deadline:g} s. The instance may still get traffic, for "
+            "example from an xDS client that has lost its node."
         )
     if drained.unreached:
         warn(

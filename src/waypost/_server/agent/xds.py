@@ -71,6 +71,7 @@ class XdsProxy:
         self.refresh = self._cache.refresh
         self._session, self._tracker, self._clients, self._host = session, tracker, clients, host
         self._servers: list[grpc.aio.Server] = []
+        self._stopping = asyncio.Event()
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port, or raise ``OSError``."""
@@ -81,6 +82,7 @@ class XdsProxy:
         return self._host, port
 
     async def stop(self) -> None:
+        self._stopping.set()
         await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
 
     def _handler_of(self, method: str) -> Handler | None:
@@ -93,7 +95,8 @@ class XdsProxy:
             async with self._admitted(context) as admitted:
                 # Otherwise the first write sends the headers (see ``api.xds.server``).
                 await context.send_initial_metadata(())
-                status = await _Relay(self._session, self._cache, context, method, admitted).run()
+                relay = _Relay(self._session, self._cache, context, method, admitted)
+                status = await relay.run(self._stopping)
         except* WaypostError as errors:
             code, details = status_of(errors.exceptions[0])
             status = Status(code.name, details)
@@ -144,12 +147,12 @@ class _Relay:
         token = self._request.token or self._session.default_token()
         return "" if token == NO_TOKEN else token
 
-    async def run(self) -> Status:
+    async def run(self, stopping: asyncio.Event) -> Status:
         """Relay the stream, and return the status with which it ends."""
         session, began_s = self._session, time.monotonic()
         while True:
             try:
-                return await self._attempt()
+                return await self._attempt(stopping)
             except NotSent:
                 may_hold = forwarding.may_hold(session, began_s)
                 is_late = not may_hold or time.monotonic() - began_s >= lookups.STALE_AFTER_S
@@ -164,7 +167,7 @@ class _Relay:
             await session.wait_for_change(forwarding.RETRY_S)
             await pause(Priority.INPUT)  # A failover wakes all streams together.
 
-    async def _attempt(self) -> Status:
+    async def _attempt(self, stopping: asyncio.Event) -> Status:
         if self._session.tunnels is None:
             raise NotSent(self._session.problem)
         self._token = self._current_token()
@@ -175,7 +178,12 @@ class _Relay:
             except Unavailable as error:
                 raise NotSent(error.message) from None
             if refusal is None:
-                return await self._relay(tunnel)
+                try:
+                    return await self._relay(tunnel)
+                except* (asyncio.CancelledError, grpc.aio.InternalError):
+                    if not stopping.is_set():  # Otherwise, the client is cut off.
+                        await tunnel.leave()
+                    raise
         self._cache.honor_refusal(self._token, refusal)
         if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
             return await self._serve_cached(lambda: asyncio.sleep(forwarding.HOLD_S, refusal))

@@ -8,7 +8,7 @@ from typing import Self
 
 from tests.support.clients.xds.programs import GRPC_CLIENTS, Envoy, GrpcClient
 from tests.support.ports import free_ports
-from tests.support.processes import Cli, NodeProcess
+from tests.support.processes import Cli, NodeProcess, Process
 
 NAME = "registry.invalid"
 """A name that the certificates of all nodes cover."""
@@ -40,6 +40,7 @@ class SecuredCluster(contextlib.ExitStack):
             for name, at in addresses.items()
         }
         self.xds_tls = [f"{host}:{self.xds_tls_port}" for host in HOSTS.values()]
+        self.agents: dict[str, Process] = {}
         self.ca = directory / "ca.pem"
         self.admin = self.shop = ""
         """The connection strings of an admin and of the clients."""
@@ -98,6 +99,7 @@ class SecuredCluster(contextlib.ExitStack):
         options = ["--name", name, "--default-token-file", str(file)]
         options += ["--http-port", "0", "--dns-port", "0", "--xds-port", "0"]
         agent = self.cli.start("agent", *options, server=self.allow(name, "--agent", name))
+        self.agents[name] = agent
         ready: dict[str, str] = self.enter_context(agent).read_json()
         return ready
 

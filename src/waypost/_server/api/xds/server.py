@@ -7,6 +7,7 @@ works with uvloop, and only occupies the loop while a message is being processed
 import asyncio
 import contextlib
 import errno
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from functools import partial
 from typing import Final, cast
@@ -22,6 +23,7 @@ from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.xds.consumer import XdsConsumer
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._server.api.xds.names import service_of
@@ -65,6 +67,7 @@ _OPTIONS: Final = (
     ("grpc.so_reuseport", 0),
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),  # Otherwise gRPC waits a minute for the response.
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.max_ping_strikes", 0),
@@ -90,6 +93,11 @@ _DISMISS_NS: Final = 30_000_000_000
 """How often a node without a quorum ends its streams, so that Envoy tries another node.
 
 If no node has a quorum, all clients reconnect this often. The node still serves them in between.
+"""
+_UNANSWERED_S: Final = 5.0
+"""If a stream ends this long after a response without an ACK, its client is cut off.
+
+gRPC does not report whether the client has closed a stream, or has stopped responding to pings.
 """
 _UNREAD: Final = "bytes of unread xDS responses"
 STOP_S: Final = 0.2
@@ -167,7 +175,9 @@ class XdsServer:
         self._certificates = ClientCertificates(node.keys)
         self._dismissals = self._dismisses_ns = 0
         node.on_tick.append(self._dismiss_if_cut_off)
+        self._is_stopping = False
         registry.metrics.add(self.streams.metrics)
+        node.observers.watches.relays.append(self.streams.all_seen)
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port.
@@ -243,6 +253,7 @@ class XdsServer:
 
     async def stop(self) -> None:
         """Stop accepting streams and close the open streams, so that clients fail over."""
+        self._is_stopping = True
         if self._listener is not None:
             self._listener.close()
         for task in self._tunnels:
@@ -331,6 +342,17 @@ class XdsServer:
         if principal.identity.grants != before:
             raise Unavailable("The grants of this client have changed. Reconnect to continue.")
 
+    def consumer_of(
+        self, stream: SotwStream | DeltaStream, principal: Principal | None, client_info: ClientInfo
+    ) -> XdsConsumer:
+        """Create the consumer that an admitted stream represents."""
+        return XdsConsumer(self._registry, stream, principal, client_info)
+
+    def cut_off_test(self, context: _Context, is_behind_front: bool) -> Callable[[], bool]:
+        """Return a test of whether a stream's connection has ended against the client's will."""
+        client = self._front.clients[context.peer()] if is_behind_front and self._front else None
+        return lambda: self._is_stopping or (client is not None and client.is_cut_off)
+
     def filtered_for(self, principal: Principal | None) -> Source:
         """Return the resources that a principal may see."""
         if principal is None:
@@ -375,9 +397,11 @@ class _StreamHandler:
         self._context = context
         self._make = make
         self.stream: SotwStream | DeltaStream
+        self.consumer: XdsConsumer
         self._principal: Principal | None = None
         self._client_info: ClientInfo
         self._check: Callable[[], None]
+        self._written_s = 0.0
         self._size = 0
         self._client = ""
         self._due = asyncio.Event()
@@ -399,18 +423,34 @@ class _StreamHandler:
                 ACCOUNT.set(self._client_info.account)
                 self._check = self._server.check_for(self._principal)
                 self.stream = self._make(self._server.filtered_for(self._principal))
+                self.consumer = self._server.consumer_of(self.stream, *admitted)
                 streams.begin(self)
-                # Otherwise the first write sends the headers. If that write is canceled, grpcio
-                # sends them again and logs a traceback.
-                await self._context.send_initial_metadata(())
-                async with asyncio.TaskGroup() as group:
-                    writing = group.create_task(self._write())
-                    await self._read()
-                    writing.cancel()
+                await self._serve(self._server.cut_off_test(self._context, is_behind_front))
         finally:
             streams.end(self)
             if self._size:
                 self._client_info.hold_more(WATCHED, -self._size)
+
+    async def _serve(self, is_cut_off: Callable[[], bool]) -> None:
+        """Exchange messages, and then record whether the client has left of its own accord."""
+        # An agent closes its side of the stream if the client leaves.
+        has_left = not isinstance(cast("object", self._context), TunneledCall)
+        try:
+            # Otherwise the first write sends the headers. If that write is canceled, grpcio sends
+            # them again and logs a traceback.
+            await self._context.send_initial_metadata(())
+            async with asyncio.TaskGroup() as group:
+                writing = group.create_task(self._write())
+                await self._read()
+                has_left = True
+                writing.cancel()
+        except* WaypostError:
+            has_left = False
+            raise
+        finally:
+            endpoints, waited_s = self.stream.endpoints, time.monotonic() - self._written_s
+            is_silent = bool(endpoints and endpoints.outstanding) and waited_s > _UNANSWERED_S
+            self.consumer.end(is_cut_off=not has_left or is_silent or is_cut_off())
 
     async def _read(self) -> None:
         while True:
@@ -441,6 +481,7 @@ class _StreamHandler:
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
         self._client = self._client or client
+        self.consumer.update(self._client)
         if refusal is not None:
             self._server.streams.refusal(refusal, self._client)
         if stream.ignores(kind):
@@ -453,6 +494,7 @@ class _StreamHandler:
             self._due.clear()
             while (response := await self._take()) is not None:
                 self._server.streams.responses += 1
+                self._written_s = time.monotonic()
                 size = sum(len(resource.body) for resource in response.resources)
                 async with room_for(size, self._client_info):
                     chunks = cooperatively(joined(encode(response, self._server.version)))
@@ -469,6 +511,7 @@ class _StreamHandler:
             service_of(name) for kind, name in self.stream.due() if cache.is_outdated(kind, name)
         ]
         response = self.stream.take()
+        self.consumer.update(self._client)
         if self.stream.touch(outdated) or self.stream.due():
             self._due.set()
         return response

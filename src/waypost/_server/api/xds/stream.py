@@ -6,7 +6,7 @@ interpret requests and build responses.
 
 from abc import ABC, abstractmethod
 from bisect import bisect
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import accumulate, islice
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -106,6 +106,30 @@ class Nack(msgspec.Struct, frozen=True, gc=False):
     why: str
 
 
+class Receipt:
+    """A request to learn when a client has accepted the current state of some resources."""
+
+    __slots__ = ("_done", "_pending", "is_confirmed", "names", "unread")
+
+    def __init__(
+        self, names: Iterable[str], pending: "set[Receipt]", done: Callable[[], None]
+    ) -> None:
+        self.names = set(names)
+        self.unread = self.names.copy()
+        """The names whose resources have not been looked up since the request."""
+        self.is_confirmed = False
+        self._pending, self._done = pending, done
+        pending.add(self)
+
+    def confirm(self) -> None:
+        self.is_confirmed = True
+        self.withdraw()
+        self._done()
+
+    def withdraw(self) -> None:
+        self._pending.discard(self)
+
+
 class Subscription(Generic[_Sent]):
     """A stream's subscription to one resource type.
 
@@ -118,7 +142,10 @@ class Subscription(Generic[_Sent]):
         "_further",
         "_inherited",
         "_postponed",
+        "_receipts",
+        "_rejected",
         "_retired",
+        "_service_changes",
         "_unlisted",
         "_unnamed_size",
         "delays_routes",
@@ -127,6 +154,7 @@ class Subscription(Generic[_Sent]):
         "names",
         "outstanding",
         "owes",
+        "resumption",
         "sent",
         "size",
         "wildcard",
@@ -164,6 +192,12 @@ class Subscription(Generic[_Sent]):
         """The further clusters to remove once the client's routes no longer use them."""
         self.delays_routes = False
         """True if the client has not acknowledged a new cluster to which the routes refer."""
+        self._receipts: set[Receipt] = set()
+        self._rejected: set[str] = set()
+        """The names whose latest response the client has rejected."""
+        self.resumption: Receipt | None = None
+        """The receipt for the endpoints from an earlier stream, if the client had any."""
+        self._service_changes: dict[ServiceName, bool] = {}
 
     def add(self, names: Iterable[str]) -> None:
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
@@ -188,6 +222,33 @@ class Subscription(Generic[_Sent]):
         """Record the resources that the client has kept from an earlier stream."""
         if self.kind == EDS:
             self._inherited = dict.fromkeys(self.names.keys() & names)
+            if self._inherited:
+                self.resumption = Receipt(self._inherited, self._receipts, lambda: None)
+
+    def take_service_changes(self) -> dict[ServiceName, bool]:
+        """Return the services whose endpoints were added (True) or dropped since the last call."""
+        changes, self._service_changes = self._service_changes, {}
+        return changes
+
+    def _note_service(self, service: ServiceName, *, is_subscribed: bool) -> None:
+        if self.kind == EDS and service:
+            self._service_changes[service] = is_subscribed
+
+    def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt:
+        """Recheck a service's resources, and call ``done`` once the client has accepted them."""
+        self.touch([service])
+        return Receipt(self._by_service[service], self._receipts, done)
+
+    def check_receipts(self) -> None:
+        """Confirm the receipts whose resources the client has accepted or no longer uses."""
+        for each in list(self._receipts) if self.outstanding is None else ():
+            if not each.unread and each.names.isdisjoint(self._rejected):
+                each.confirm()
+
+    def waive_receipts(self) -> None:
+        """Stop the waits for this subscription, because its stream has ended."""
+        for each in list(self._receipts):
+            each.confirm()
 
     def withholds(self, source: Source, name: str) -> bool:
         """Mark a dirty name as clean and return True if the client must keep its own endpoints."""
@@ -206,6 +267,9 @@ class Subscription(Generic[_Sent]):
         dropped = self.names.keys() & names
         self.size -= size_of(dropped)
         self.count_unnamed(dropped)
+        self._rejected -= dropped
+        for receipt in self._receipts:
+            receipt.unread -= dropped
         for name in dropped:
             service = self.names.pop(name)
             self._inherited.pop(name, None)
@@ -214,6 +278,7 @@ class Subscription(Generic[_Sent]):
                 del left[name]
                 if not left:
                     del self._by_service[service]
+                    self._note_service(service, is_subscribed=False)
             # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
             # will check it.
             if not (self.lists_all and (service is None or is_canonical(name))):
@@ -293,12 +358,15 @@ class Subscription(Generic[_Sent]):
     def refresh(self, source: Source, name: str) -> Resource | None:
         """Mark a dirty name as clean, and return its resource if the client is subscribed to it."""
         del self.dirty[name]
+        for receipt in self._receipts:
+            receipt.unread.discard(name)
         if not self.dirty:
             self._unnamed_size = 0
             self._list_more()
         if name in self.names and self.names[name] is None:
             service = self.names[name] = service_of(name)
             self._by_service.setdefault(service, {})[name] = None
+            self._note_service(service, is_subscribed=True)
         if self.lists_all and ":" not in name:
             self._list_further(source, service_of(name))
         if name in self.names or (self.covers(name) and source.lists(name)):
@@ -331,9 +399,13 @@ class Subscription(Generic[_Sent]):
         if sent is None or not nonce or nonce != sent.nonce:
             return None
         self.outstanding = None
+        names = [resource.name for resource in sent.resources] + sent.removed
         if error is None:
-            return None
-        return Nack(self.kind, [r.name for r in sent.resources] + sent.removed, error)
+            self._rejected.difference_update(names)
+        else:
+            self._rejected |= self.names.keys() & names
+        self.check_receipts()
+        return None if error is None else Nack(self.kind, names, error)
 
 
 _SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
@@ -349,6 +421,11 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     def size(self) -> int:
         """The approximate number of bytes that the stream's subscriptions use."""
         return sum(subscription.total_size for subscription in self._subscriptions.values())
+
+    @property
+    def endpoints(self) -> _SubscriptionT | None:
+        """The subscription to endpoints, if the client has one."""
+        return self._subscriptions.get(EDS)
 
     def ignores(self, kind: Kind) -> bool:
         """Return True if the client's request for this type is unsupported and gets no response."""
@@ -394,6 +471,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
                     # An empty response would make Envoy delete its listeners without a warning.
                     subscription.owes = False
                 subscription.outstanding = self._compose(subscription)
+                subscription.check_receipts()
                 if not subscription.end_step() or subscription.outstanding is not None:
                     return subscription.outstanding
         if clusters and (routes is None or routes.is_idle):

@@ -8,20 +8,24 @@ Every change is passed to the ``touch`` method of every open stream.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
+from waypost._server.api.xds.consumer import XdsConsumer
 from waypost._server.api.xds.delta import DeltaStream
-from waypost._server.api.xds.resources import Kind, ResourceCache, short
+from waypost._server.api.xds.names import name_of
+from waypost._server.api.xds.resources import EDS, Kind, ResourceCache, short
 from waypost._server.api.xds.sotw import SotwStream
-from waypost._server.api.xds.stream import Nack
+from waypost._server.api.xds.stream import Nack, Receipt
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.reads.watches import ALL, ChangeBatch
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
@@ -61,6 +65,11 @@ class OpenStream(Protocol):
     @property
     def stream(self) -> SotwStream | DeltaStream:
         """The stream's protocol state."""
+        ...
+
+    @property
+    def consumer(self) -> XdsConsumer:
+        """The stream's client."""
         ...
 
     def wake(self) -> None:
@@ -115,6 +124,34 @@ class XdsStreams:
             self._stop()
             self._stop = None
             self.cache.forget_all()
+
+    async def all_seen(self, service: ServiceName, timeout_s: float) -> tuple[int, int]:
+        """Wait until the clients of a service have accepted its current endpoints.
+
+        Returns:
+            The number of those clients, and the number that have not accepted them in time.
+        """
+        if not self._open:
+            return 0, 0
+        ends_s = self._loop.time() + timeout_s
+        # The first call may return the result of one that began before the change.
+        for _ in range(2):
+            await self.cache.prepare(EDS, name_of(service))
+        receipts, confirmations = list[Receipt](), asyncio.Semaphore(0)
+        try:
+            async for each in cooperatively(list(self._open)):
+                if receipt := each.consumer.request_receipt(service, confirmations.release):
+                    receipts.append(receipt)
+                    self._to_wake[each] = None
+                    self._begin_round()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(ends_s):
+                    for _ in receipts:
+                        await confirmations.acquire()
+        finally:
+            for receipt in receipts:
+                receipt.withdraw()
+        return len(receipts), sum(not each.is_confirmed for each in receipts)
 
     def refusal(self, refusal: Nack, client: str) -> None:
         """Count a response that a client rejected (NACK), and log the reason.

@@ -12,8 +12,9 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Callable, Generator
-from typing import Final, cast
+import time
+from collections.abc import Callable, Generator, Iterable
+from typing import Final, SupportsIndex, cast
 
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.transport.relay import relay
@@ -22,14 +23,34 @@ from waypost.errors import Overloaded
 INNER_HOST: Final = "127.0.0.1"
 
 
+SILENT_S: Final = 25.0
+"""The silence after which a client is cut off. A live one responds to a ping every 20 s."""
+
+
+class _Reader(asyncio.StreamReader):
+    """A reader that records when it last received data."""
+
+    heard_s = 0.0
+
+    def feed_data(self, data: Iterable[SupportsIndex]) -> None:
+        self.heard_s = time.monotonic()
+        super().feed_data(data)
+
+
 class TlsClient:
     """One TLS connection, on which a proxy may open the streams of different tenants."""
 
-    def __init__(self, client_info: ClientInfo, certificate: bytes) -> None:
+    def __init__(self, client_info: ClientInfo, certificate: bytes, reader: _Reader) -> None:
         self.client_info = client_info
         self.certificate = certificate
         """The client's DER certificate, or empty bytes if it presented none."""
         self._streams = 0
+        self._reader, self._is_aborted = reader, False
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the node has closed the connection, or the client has fallen silent."""
+        return self._is_aborted or time.monotonic() - self._reader.heard_s > SILENT_S
 
     @contextlib.contextmanager
     def carrying_stream(self) -> Generator[None]:
@@ -47,6 +68,7 @@ class TlsClient:
                 self.abort()
 
     def abort(self) -> None:
+        self._is_aborted = True
         cast("asyncio.Transport", self.client_info.transport).abort()
 
 
@@ -67,7 +89,7 @@ class TlsFront:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def make_protocol(self) -> asyncio.Protocol:
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._connected)
+        return asyncio.StreamReaderProtocol(_Reader(), self._connected)
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._serve(reader, writer))
@@ -92,7 +114,7 @@ class TlsFront:
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))
             peer = f"ipv4:{INNER_HOST}:{inner.getsockname()[1]}"
-            self.clients[peer] = TlsClient(client_info, certificate or b"")
+            self.clients[peer] = TlsClient(client_info, certificate or b"", cast("_Reader", reader))
             at_end.callback(self.clients.pop, peer)
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))

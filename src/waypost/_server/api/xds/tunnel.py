@@ -37,6 +37,8 @@ PING_S: Final = 10.0
 A client that connects directly has the same 30 s.
 """
 _MALFORMED: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_LEAVE_S: Final = 1.0
+"""How long an agent waits for the node to end a stream whose client has left. It takes one RTT."""
 _HEADER: Final = struct.Struct(">BI")
 
 
@@ -95,6 +97,17 @@ class Tunnel:
             await self._writer.drain()
         except OSError:
             raise _lost() from None
+
+    async def leave(self) -> None:
+        """Notify the node that the client has left, and wait briefly until the node has closed.
+
+        Otherwise, the node would count the client as cut off, and drains would wait for it.
+        """
+        with contextlib.suppress(Unavailable, OSError, TimeoutError):
+            async with asyncio.timeout(_LEAVE_S):
+                await self.write(HALF_CLOSE)
+                while await self._reader.read(1 << 16):
+                    pass
 
     def abort(self) -> None:
         self._writer.transport.abort()

@@ -22,7 +22,7 @@ catalog's revision.
 import asyncio
 from bisect import bisect
 from collections import ChainMap
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from itertools import accumulate
 from typing import Any, Final, Protocol
 
@@ -141,6 +141,10 @@ class _Barrier:
         self.done = done
 
 
+Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
+"""Waits like ``Watches.all_seen`` for an API's clients to confirm a service's current state."""
+
+
 class Watches:
     """The active watches on this node."""
 
@@ -153,6 +157,8 @@ class Watches:
         self._next_round: dict[str, list[ChangeBatch]] = {}
         """The batches that have not been sent yet, for each service with a round in progress."""
         self._barriers: list[_Barrier] = []
+        self.relays: list[Relay] = []
+        """The APIs that pass changes from an internal watch on to clients that confirm them."""
         self.coalesced = 0
         """The number of times that changes were coalesced because a watcher was too slow."""
 
@@ -328,8 +334,17 @@ class Watches:
             The total number of watchers, and the number that did not acknowledge the revision in
             time.
         """
-        tables = self._by_service, self._internal
-        watchers = [w for table in tables for name in (service, ALL) for w in table.get(name, ())]
+        relayed = asyncio.gather(*(relay(service, timeout_s) for relay in self.relays))
+        try:
+            counts = [await self._watchers_seen(service, revision, timeout_s), *await relayed]
+        finally:
+            relayed.cancel()
+        return sum(total for total, _ in counts), sum(unseen for _, unseen in counts)
+
+    async def _watchers_seen(
+        self, service: str, revision: int, timeout_s: float
+    ) -> tuple[int, int]:
+        watchers = [w for name in (service, ALL) for w in self._by_service.get(name, ())]
         waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}
         if not waiting:
             return len(watchers), 0

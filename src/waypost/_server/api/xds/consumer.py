@@ -1,0 +1,91 @@
+"""Represent an xDS stream as a consumer: in drains, in the dependency graph and in the access log.
+
+A client consumes the services whose endpoints it requests and may see.
+"""
+
+import secrets
+from collections.abc import Callable
+from typing import Any, Final
+
+from waypost._server.api.xds.stream import Receipt, XdsStream
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.consumers import Consumer
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.xds_clients import SERVICES_MAX
+from waypost.model import ServiceName
+
+_NAME_CHARS_MAX: Final = 128
+"""The length of a consumer's name, as for the native protocol."""
+
+
+class XdsConsumer:
+    """The client of one stream."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        stream: XdsStream[Any],
+        principal: Principal | None,
+        client_info: ClientInfo,
+    ) -> None:
+        self._registry, self._stream, self._client_info = registry, stream, client_info
+        self._principal = principal
+        self._identity = principal.identity.name if principal and principal.has_token else ""
+        self._id = secrets.token_hex(8)
+        self._name = ""
+        self._services: set[ServiceName] = set()
+        self._listed: set[ServiceName] = set()
+        # An xDS client cannot report its load-balancing decisions.
+        self._consumer = Consumer(lambda: self._identity or self._name or "xds", lambda: None)
+        self._is_recorded = False
+
+    def update(self, name: str) -> None:
+        """Apply the changes to the stream's subscriptions. ``name`` is the client's own name."""
+        self._name, endpoints = name[:_NAME_CHARS_MAX], self._stream.endpoints
+        if endpoints is None:
+            return
+        if changes := endpoints.take_service_changes():
+            shows = self._registry.view(self._principal).across_sites().catalog.shows
+            for service, is_subscribed in changes.items():
+                if not is_subscribed:
+                    self._services.discard(service)
+                elif shows(service):
+                    self._services.add(service)
+                else:
+                    self._client_info.note("denied", f"resolve {service}")
+            # A proxy that watches everything would connect to every service in the graph.
+            self._list(set(self._services) if len(self._services) <= SERVICES_MAX else set())
+            self._is_recorded = False
+        # Until a client has accepted the new endpoints, its earlier stream stands for it.
+        resumption = endpoints.resumption
+        if not self._is_recorded and (resumption is None or resumption.is_confirmed):
+            self._is_recorded = True
+            self._registry.xds_clients.put(
+                self._id, self._identity, self._name, self._services, is_resumed=bool(resumption)
+            )
+
+    def _list(self, services: set[ServiceName]) -> None:
+        consumers = self._registry.node.observers.consumers
+        for service in self._listed - services:
+            consumers.remove(service, self._consumer)
+        for service in services - self._listed:
+            consumers.add(service, self._consumer)
+        self._listed = services
+
+    def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt | None:
+        """Request a receipt for a service's endpoints, or return None if the client has none."""
+        endpoints = self._stream.endpoints
+        return (
+            endpoints.request_receipt(service, done)
+            if endpoints and service in self._services
+            else None
+        )
+
+    def end(self, *, is_cut_off: bool) -> None:
+        """Handle the end of the stream. A client that is cut off keeps calling its endpoints."""
+        self._list(set())
+        self._registry.xds_clients.end(self._id, is_cut_off=is_cut_off)
+        self._services.clear()
+        if self._stream.endpoints is not None:
+            self._stream.endpoints.waive_receipts()
