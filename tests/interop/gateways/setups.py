@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tests.support.clients.consul.programs import TRAEFIK
 from tests.support.clients.program import SHUTDOWN_POLL_S
+from tests.support.clients.xds.programs import envoy_program
 from tests.support.clients.xds.secured_cluster import HOSTS, NAME, SecuredCluster
 from tests.support.downloads import from_pypi, installed
 from tests.support.paths import ROOT
@@ -40,7 +41,7 @@ class Upstream(ThreadingHTTPServer):
     """An instance that responds with its version."""
 
     def __init__(self, host: str, port: int, version: str) -> None:
-        self.delay_s, self.fails_every = 0.0, 0
+        self.delay_s, self.fails_every, self.has_seen_pin = 0.0, 0, False
         upstream, numbers = self, itertools.count(1)
 
         class Handler(BaseHTTPRequestHandler):
@@ -59,6 +60,7 @@ class Upstream(ThreadingHTTPServer):
                     self.close_connection = True
                     return
                 time.sleep(upstream.delay_s)
+                upstream.has_seen_pin |= "waypost-version" in self.headers
                 has_failed = upstream.fails_every and next(numbers) % upstream.fails_every == 0
                 self.close_connection |= self.path == "/broken"
                 self.send_response(500 if has_failed else 200)
@@ -98,6 +100,19 @@ class Setup:
         where = "--host", host, "--port", str(self.upstream_port), "--version", version
         self.cluster.run("register", "orders", "--id", instance_id, *where, "--ttl", "0")
         return upstream
+
+    def start_envoy(self) -> None:
+        """Start Envoy with one name for all nodes."""
+        replacements = {
+            "port_value: 8080": f"port_value: {self.port}",
+            "port_value: 8503": f"port_value: {self.cluster.xds_tls_port}",
+            "registry.example.com": NAME,
+            "TOKEN": self.edge.partition("@")[0],
+        }
+        (self.directory / "envoy.yml").write_text(file_of("envoy.yml", {**replacements}))
+        self.start(
+            envoy_program(), "-c", "envoy.yml", "--concurrency", "1", "--disable-hot-restart"
+        )
 
     def start_traefik(self, *, uses_agent: bool = False) -> None:
         """Start Traefik with one name for all nodes, or with an agent."""

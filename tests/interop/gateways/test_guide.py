@@ -12,11 +12,13 @@ pytestmark = pytest.mark.timeout(400)
 def start(setup: Setup, gateway: str) -> None:
     if gateway == "nginx":
         setup.start_nginx()
+    elif gateway == "envoy":
+        setup.start_envoy()
     else:
         setup.start_traefik(uses_agent=gateway == "traefik-agent")
 
 
-@pytest.mark.parametrize("gateway", ["traefik", "traefik-agent"])
+@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent"])
 def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
     setup: Setup, gateway: str
 ) -> None:
@@ -25,15 +27,44 @@ def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
         setup.add(instance_id, version)
     cluster.run("split", "orders", "1=90", "2=10")
     start(setup, gateway)
-    seen = setup.sample(1_000)
+    seen = setup.sample(3_000)  # Envoy may choose at random.
     assert set(seen) == {"1", "2"}
-    assert 80 <= seen["2"] <= 120
+    assert 240 <= seen["2"] <= 360
 
     for node, (version, other) in zip(cluster.nodes.values(), ("12", "21", "12"), strict=True):
         node.kill()
         cluster.run("split", "orders", f"{version}=100", f"{other}=0")
         setup.wait_for_only(version, timeout_s=10)
         node.start()
+
+
+@pytest.mark.parametrize("gateway", ["envoy", "traefik", "nginx"])
+def test_user_cannot_pin_a_version(setup: Setup, gateway: str) -> None:
+    old, _ = setup.add("old", "1"), setup.add("new", "2")
+    setup.cluster.run("split", "orders", "1=100", "--allow-pinning")
+    start(setup, gateway)
+
+    assert setup.get("/", 30, **{"waypost-version": "2"}) == "1"
+    assert not old.has_seen_pin
+
+
+def test_traefik_leaves_a_hung_node_and_starts_in_an_outage_through_an_agent(setup: Setup) -> None:
+    cluster = setup.cluster
+    setup.add("old", "1")
+    setup.add("new", "2")
+    setup.start_traefik(uses_agent=True)
+
+    for name, version in zip(cluster.nodes, "121", strict=True):
+        cluster.nodes[name].process.pause()
+        with cluster.without(name):
+            cluster.run("split", "orders", f"{version}=100")
+        setup.wait_for_only(version)
+        cluster.nodes[name].process.resume()
+    for node in cluster.nodes.values():
+        node.kill()
+    setup.gateway.kill()
+    setup.start_traefik(uses_agent=True)
+    assert setup.sample(20) == {"1": 20}
 
 
 def test_traefik_keeps_its_configuration_without_a_token_or_a_registry(setup: Setup) -> None:
@@ -50,7 +81,7 @@ def test_traefik_keeps_its_configuration_without_a_token_or_a_registry(setup: Se
 
 
 @pytest.mark.parametrize("fault", ["errors", "latency"])
-@pytest.mark.parametrize("gateway", ["traefik", "nginx"])
+@pytest.mark.parametrize("gateway", ["envoy", "traefik", "nginx"])
 def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> None:
     old, new = setup.add("old", "1"), setup.add("new", "2")
     old.delay_s = new.delay_s = 0.02
@@ -60,7 +91,7 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
         new.delay_s *= 5
     setup.cluster.run("split", "orders", "1=100")
     start(setup, gateway)
-    report = setup.start_report()
+    report = setup.gateway if gateway == "envoy" else setup.start_report()
 
     with setup.load():
         setup.cluster.run("rollout", "orders", "--to", "2", "--steps", "10,100", "--no-wait")
@@ -69,9 +100,8 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
             lambda: f"the version is rolled back: {setup.rollout()} {report}",
             timeout_s=60,
         )
-    print(setup.rollout())
     setup.wait_for_only("1")
-    assert "Ignored" not in report.err
+    assert "waypost: Ignored" not in report.err
 
 
 def logged(
@@ -84,7 +114,6 @@ def logged(
     poll_until(lambda: log.read_bytes().count(b"\n") > before, "the request is logged")
     parser = LogParser()
     *_, (_, attempts) = map(parser.parse, log.read_bytes().splitlines())
-    print(log.read_bytes().splitlines()[-1])
     return [(each.status, bool(each.address), each.is_retried) for each in attempts]
 
 
