@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
+from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
@@ -81,4 +84,41 @@ def test_unusable_connection_string_does_not_close_the_pipe(cli: Cli, tmp_path: 
         result = process.wait()
 
     assert result.code != 0
-    assert result.json["lines"]["counted"] == 300
+    assert result.json["lines"]["counted"] == result.json["unsent"] == 300
+
+
+@pytest.mark.timeout(300)
+def test_reports_resume_after_an_expired_login(tmp_path: Path) -> None:
+    key, issuer = ec.generate_private_key(ec.SECP256R1()), "https://issuer.invalid"
+    public = jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
+    (tmp_path / "jwks").write_text(json.dumps({"keys": [public | {"kid": "1", "alg": "ES256"}]}))
+
+    def write_jwt(lifetime_s: int) -> None:
+        now = int(time.time())
+        claims = {
+            "iss": issuer,
+            "aud": "waypost",
+            "sub": "edge",
+            "iat": now,
+            "exp": now + lifetime_s,
+        }
+        (tmp_path / "jwt").write_text(jwt.encode(claims, key, "ES256", {"kid": "1"}))
+
+    def has_warned(text: str, port: int) -> bool:
+        process.write_line(line(port=port))
+        return text in process.err
+
+    with SecuredCluster(tmp_path) as cluster:
+        rule = "--issuer", issuer, "--audience", "waypost", "--jwks-file", str(tmp_path / "jwks")
+        times = "--leeway", "1s", "--lifetime", "10s"
+        cluster.run("trust", "add", "edge", *rule, *times, "--subject", "edge", "--resolve", "*")
+        cluster.run("register", "orders", "--host", "127.1.0.1", "--port", "8000", "--ttl", "0")
+        write_jwt(8)
+        with start(cluster.cli, f"jwt:{tmp_path}/jwt@{cluster.shop.partition('@')[2]}") as process:
+            process.expect(lambda: has_warned("Cannot report", 8000), "the login expires")
+            write_jwt(600)
+            process.expect(lambda: has_warned("count for no instance", 1), "a node responds again")
+            result = process.wait()
+
+    assert result.code == 0
+    assert "The JWT has expired" in result.err

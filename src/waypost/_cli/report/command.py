@@ -89,6 +89,8 @@ class _Reporter:
             except WaypostError as error:
                 self._error = error
                 self._warn("start", f"{error.message} Nothing is reported until a restart.")
+                await reading
+                self._unsent = self._counts.lines["counted"]
             await reading
         self._print_summary()
         if self._error is not None:

@@ -23,7 +23,7 @@ class LogCounts:
     """The attempts since the last report, and the lines since the start."""
 
     def __init__(self, now_s: float) -> None:
-        self.lines = dict.fromkeys(("counted", "other", "old", "bad", "dropped"), 0)
+        self.lines: dict[str, int] = dict.fromkeys(("counted", "other", "old", "bad", "dropped"), 0)
         """The number of lines by what became of them. "other" lines concern no service."""
         self.why_bad = ""
         """The problem of the latest bad line."""

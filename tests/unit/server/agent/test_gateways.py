@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.agents import running
 from tests.support.nodes import LocalServer
+from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay
 from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
 from waypost._protocol.wire import AccessRequest
@@ -46,3 +47,16 @@ async def test_report_is_forwarded_with_its_token(server: LocalServer) -> None:
 
     assert response.json() == {"interval_ms": 5_000, "unknown": {}}
     assert seen == [("orders", 1)]
+
+
+async def test_node_without_a_copy_of_a_site_does_not_empty_a_service(network: SiteNetwork) -> None:
+    b = await network.site("b")
+    await b.register("far", "far", host="127.1.0.2")
+    a = await network.site("a", b=b.native_address)
+    await a.registry.unfiltered.at_site("b").barrier()
+    restarted = await network.site("a", b=(await network.relay()).address)
+    await restarted.register("near", "near", host="127.1.0.1")
+
+    path = "/api/v1/traefik?service=far&service=near"
+    assert "127.1.0.2" in (await a.request(path)).text
+    await restarted.request(path, 503)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.nodes import LocalServer
+from waypost._server.registry.restores import Restore
 
 PATH = "/api/v1/traefik?service=orders"
 
@@ -52,3 +53,13 @@ async def test_service_without_instances_is_defined(server: LocalServer) -> None
 @pytest.mark.parametrize("query", ["", "service=a@file", "service=%22"])
 async def test_unusable_name_is_an_error(server: LocalServer, query: str) -> None:
     assert (await server.request(f"/api/v1/traefik?{query}", 400)).json()["field"] == "service"
+
+
+async def test_restored_registry_waits_for_the_providers(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Restore, "is_recent", True)
+    await server.register("orders", "a", host="127.1.0.1")
+
+    await server.request(PATH)
+    await server.request(f"{PATH}&service=missing", 503)
