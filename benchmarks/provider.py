@@ -19,8 +19,11 @@ from starlette.routing import Route
 
 import waypost
 from benchmarks.servers import ours
+from waypost.integrations._inbound.load_meter import BATCH_SIZE
 
-TARGET_RATIO, PAIRS, REQUESTS = 1.02, 801, 50
+TARGET_RATIO, PAIRS = 1.02, 301
+REQUESTS = BATCH_SIZE
+"""The length of a run. The median would ignore work that only some runs include."""
 REQUEST = b"GET %s HTTP/1.1\r\nHost: orders\r\nUser-Agent: curl/8.5.0\r\nAccept: */*\r\n\r\n"
 
 

@@ -31,7 +31,7 @@ VARIABLES = {
     ),
     TRAFFIC_VARIABLE: (
         "On",
-        "`0`, `false`, `no` or `off` stops the reports of calls, which rollouts depend on.",
+        "`0`, `false`, `no` or `off` stops all traffic reports, which rollouts depend on.",
     ),
     "WAYPOST_HTTP": ("", "An HTTP address for `waypost snapshot save`, if `WAYPOST` is not set."),
     "XDG_CACHE_HOME": (

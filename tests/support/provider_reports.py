@@ -36,8 +36,8 @@ class ProviderReports:
 
 
 @asynccontextmanager
-async def provider_reports() -> AsyncIterator[ProviderReports]:
-    async with running_server() as server:
+async def provider_reports(**options: Any) -> AsyncIterator[ProviderReports]:
+    async with running_server(**options) as server:
         reports, traffic = ProviderReports(server), server.features.traffic
         traffic.shortest_s, accept = 0.02, traffic.accept
 

@@ -79,13 +79,13 @@ class TrafficReporter:
         self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
-        self._complete: Callable[[Tally], None] | None = None
+        self._complete: Callable[[], None] | None = None
 
-    def report_as_provider(self, complete: Callable[[Tally], None]) -> None:
+    def report_as_provider(self, complete: Callable[[], None]) -> None:
         """Report the tally as the requests that this process serves. Any thread may call this.
 
-        ``complete`` runs before each report. The timer then always runs, so a request need not call
-        ``schedule``.
+        ``complete`` brings the tally up to date before each report. The timer always runs from now
+        on, so a request need not call ``schedule``.
         """
         self._complete = complete
         self.schedule()
@@ -178,7 +178,7 @@ class TrafficReporter:
         source: TrafficSource = "python"
         if self._complete is not None:
             source = "provider"
-            self._complete(self.tally)
+            self._complete()
             self.schedule()
         reports = self.tally.take_reports(source, own_name(), period_ms)
         connection = self._channel.connection

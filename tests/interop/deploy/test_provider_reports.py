@@ -15,6 +15,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost.integrations._inbound.load_meter import BATCH_SIZE
 
 APPS = "tests.interop.deploy.reported_apps"
 SERVERS = {
@@ -33,7 +34,7 @@ SERVERS = {
 
 @asynccontextmanager
 async def served(
-    server: str, directory: Path, **environment: str
+    server: str, directory: Path
 ) -> AsyncIterator[tuple[ProviderReports, Process, httpx.AsyncClient]]:
     port, config = free_port(), directory / "config.py"
     config.write_text(
@@ -47,7 +48,7 @@ async def served(
             base_url=f"http://127.0.0.1:{port}", headers={"connection": "close"}, timeout=TIMEOUT_S
         ) as client,
     ):
-        env = os.environ | {"WAYPOST": reports.address} | environment
+        env = os.environ | {"WAYPOST": reports.address}
         command = [Path(sys.executable).with_name(program), *arguments]
         with Process(command, own_group=True, env=env, cwd=ROOT) as process:
             await reports.wait_registered()
@@ -93,3 +94,17 @@ async def test_hanging_request_is_overdue(server: str, tmp_path: Path) -> None:
         call.cancel()
 
         assert (reports.total().overdue, reports.total().requests) == (1, 0)
+
+
+async def test_server_serves_and_reports_again_after_an_outage(tmp_path: Path) -> None:
+    async with served("uvicorn", tmp_path) as (reports, process, client):
+        await reports.server.stop()
+        for _ in range(2 * BATCH_SIZE):
+            assert (await client.get("/200")).status_code == 200
+        async with provider_reports(native_port=int(reports.address.rpartition(":")[2])) as later:
+            await later.wait_registered()
+            await client.get("/503")
+            await wait_until(lambda: later.total().errors, "the failure is reported")
+
+            assert later.total().requests < 2 * BATCH_SIZE
+            assert "Traceback" not in process.err

@@ -149,3 +149,15 @@ def test_changed_grpc_core_is_not_observed(
     assert not handles
     (warning,) = caplog.messages
     assert f".{missing}, so blocking gRPC calls are not hedged." in warning
+
+
+def test_changed_grpc_server_is_not_measured(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from waypost.integrations.grpc._call_meter import measure_servicers
+
+    monkeypatch.setattr("waypost.integrations._outbound.library_changes._warned", {})
+
+    assert measure_servicers(SimpleNamespace()) is None
+    (warning,) = caplog.messages
+    assert "so a server reports its calls only with a LoadInterceptor." in warning

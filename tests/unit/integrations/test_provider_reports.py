@@ -1,7 +1,6 @@
 """The traffic reports of the server hooks. tests/interop/deploy runs them on real HTTP servers."""
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -18,8 +17,9 @@ from tests.support.waiting import poll_until, wait_until
 from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import Counts, InstanceCounts, bucket_of
 from waypost.integrations._inbound import load_meter
-from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.load_meter import BATCH_SIZE, LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost.integrations.grpc._call_meter import CallMeter
 
 SECOND_NS = 10**9
 START, FAILED_START = ({"type": "http.response.start", "status": code} for code in (200, 503))
@@ -37,7 +37,7 @@ class Provider:
 
     def rows(self) -> list[InstanceCounts]:
         assert not self.traffic.unanswered
-        self.meter.move_successes(self.traffic.tally)
+        self.meter.count_successes()
         reports = self.traffic.tally.take_reports("provider", "", 1)
         return [row for report in reports for row in report.services[""]]
 
@@ -148,6 +148,34 @@ def test_wsgi_request_is_counted_once(provider: Provider, steps: list[Any], stat
     assert not provider.meter.has_requests
 
 
+@pytest.mark.parametrize(("error", "errors"), [(ConnectionError, 0), (ValueError, 1)])
+def test_wsgi_websocket_has_no_latency(
+    provider: Provider, error: type[Exception], errors: int
+) -> None:
+    def app(*_: Any) -> None:
+        assert not provider.traffic.unanswered
+        raise error
+
+    with pytest.raises(error):
+        MeasuredWsgi(app, "orders", provider.meter)({"HTTP_UPGRADE": "websocket"}, print)
+
+    (row,) = provider.rows()
+    assert (row.counts.requests, row.counts.errors, row.counts.latency) == (1, errors, {})
+
+
+def test_wsgi_latency_ends_with_the_first_write(provider: Provider) -> None:
+    def app(_: Any, start_response: Any) -> list[bytes]:
+        write = start_response("200 OK", [])
+        for _ in range(3):
+            provider.now_ns += SECOND_NS
+            write(b"a")
+        return []
+
+    MeasuredWsgi(app, "orders", provider.meter)({}, lambda *_: len)
+
+    assert [row.counts for row in provider.rows()] == [one_request("")]
+
+
 @pytest.mark.parametrize(
     ("path", "headers", "pinned"),
     [
@@ -170,7 +198,25 @@ async def test_probes_are_omitted_and_pinned_calls_are_marked(
     assert [row.is_pinned for row in provider.rows()] == pinned
 
 
-def grpc_methods(style: str, entered: threading.Event) -> dict[str, Any]:
+async def test_latencies_do_not_pile_up_between_reports(provider: Provider) -> None:
+    for _ in range(BATCH_SIZE + 1):
+        await provider.run_asgi([START, BODY])
+
+    assert len(provider.meter.latencies_ns) == 1
+    assert [row.counts.requests for row in provider.rows()] == [BATCH_SIZE + 1]
+
+
+def test_grpc_method_on_a_thread_fails_after_its_deadline(provider: Provider) -> None:
+    meter = CallMeter(adds_orca=False)
+    meter.traffic = provider.traffic
+    handler = meter.measured("/t.T/Get", grpc.unary_unary_rpc_method_handler(lambda *_: b""))
+
+    handler.unary_unary(b"", SimpleNamespace(invocation_metadata=tuple, time_remaining=lambda: 0))
+
+    assert [row.counts for row in provider.rows()] == [one_request("canceled")]
+
+
+def grpc_methods(style: str) -> dict[str, Any]:
     """Return a unary and a streaming method, which do what the request says."""
 
     def begin(request: bytes, context: Any) -> None:
@@ -178,8 +224,6 @@ def grpc_methods(style: str, entered: threading.Event) -> dict[str, Any]:
             raise ValueError
         if request == b"missing":
             context.set_code(StatusCode.NOT_FOUND)
-        if request == b"hang":
-            entered.set()
 
     def get(request: bytes, context: Any) -> bytes:
         begin(request, context)
@@ -244,8 +288,7 @@ async def grpc_provider(
 async def test_grpc_server_reports_its_calls(
     style: str, has_interceptor: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entered = threading.Event()
-    methods = grpc_methods(style, entered)
+    methods = grpc_methods(style)
     async with (
         provider_reports() as reports,
         grpc_provider(reports, style, methods, has_interceptor=has_interceptor) as channel,
@@ -261,16 +304,13 @@ async def test_grpc_server_reports_its_calls(
         assert (counts.requests, counts.errors, sum(counts.latency.values())) == (4, 1, 3)
         assert counts.statuses == {"exception": 1, "NOT_FOUND": 1}
 
-        if style == "threads":  # Such a method notices only its deadline.
-            while not entered.is_set():
-                await get(b"hang", timeout=0.1).code()
-        else:
-            monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0)
-            call = get(b"hang")
-            await wait_until(lambda: reports.total().overdue, "the call is overdue")
+        if style != "threads":  # Such a method notices only its deadline.
+            with monkeypatch.context() as patch:
+                patch.setattr("waypost._client.traffic.OVERDUE_S", 0)
+                call = get(b"hang")
+                await wait_until(lambda: reports.total().overdue, "the call is overdue")
             call.cancel()
-        counts = await reports.take()
-        assert (counts.errors, counts.statuses) == (1, {"canceled": 1})
+            assert await reports.take() == Counts(1, 1, overdue=1, statuses={"canceled": 1})
 
         if style == "threads":
             _ = [each async for each in watch(b"")]

@@ -13,14 +13,15 @@ that leaves after them needs no more of the body.
 """
 
 import os
+from collections import Counter
 from math import log1p
 from time import monotonic_ns
 from typing import Final, Literal
 
 from waypost._client.traffic import TrafficReporter
 from waypost._protocol.statuses import CANCELED, FAILURES
-from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, Tally
-from waypost._protocol.traffic import BUCKETS, bucket_of
+from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED
+from waypost._protocol.traffic import bucket_of
 from waypost.integrations._inbound.request_kinds import RequestKind
 from waypost.model import LoadReport
 
@@ -28,6 +29,12 @@ NOTICEABLE_NS: Final = 10_000_000
 """The latency above which a hook checks whether the caller is still connected.
 
 Nobody gives up on a faster request, and the check would be a large part of its cost.
+"""
+BATCH_SIZE: Final = 256
+"""The number of latencies that are sorted into buckets together, which takes about 50 µs.
+
+Between two requests, the server displaces that code from the CPU's caches, so sorting each latency
+at once would cost several times as much.
 """
 _FAULTS: Final = FAILURES - {CANCELED}
 """The statuses that count against the load weight, which an impatient caller must not lower."""
@@ -52,21 +59,25 @@ class LoadMeter:
         self.open_ns = 0
         """The sum of all request end times minus the sum of all request start times."""
         self._reported = 0, 0
-        self.successes = [0] * BUCKETS
-        """The usual requests by latency bucket. Counting them here costs less than in a tally."""
+        self.latencies_ns: list[int] = []
+        """The successful calls that are not in the tally yet."""
 
     @property
     def has_requests(self) -> bool:
         """Whether a request is in progress or a response is being streamed."""
         return bool(self.open or self.streams)
 
-    def move_successes(self, tally: Tally) -> None:
-        """Complete a tally for its report."""
-        successes, self.successes = self.successes, [0] * BUCKETS
-        for bucket, count in enumerate(successes):
-            if count:
-                key = self.service, self.instance_id, self.version, False, "", bucket
-                tally.attempts[key] += count
+    def count_successes(self) -> None:
+        """Move the latencies of the successful calls to the tally."""
+        latencies_ns, self.latencies_ns = self.latencies_ns, []
+        for bucket, count in Counter(map(bucket_of, latencies_ns)).items():
+            self.count("call", "", bucket, count)
+
+    def count(self, kind: RequestKind, status: str, bucket: int, count: int = 1) -> None:
+        """Add requests to the next traffic report."""
+        if (traffic := self.traffic) is not None:
+            key = self.service, self.instance_id, self.version, kind == "pinned", status, bucket
+            traffic.tally.attempts[key] += count
 
     def take(self) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""
@@ -96,8 +107,8 @@ class MeasuredRequest:
     """
 
     __slots__ = (
-        "_bucket",
         "_kind",
+        "_latency_ns",
         "_meter",
         "_status",
         "_traffic",
@@ -109,9 +120,9 @@ class MeasuredRequest:
     def __init__(self, meter: LoadMeter, kind: RequestKind, is_load: bool = True) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter = meter
-        self._kind = kind
+        self._kind: RequestKind = kind
         self._status = CANCELED
-        self._bucket = UNTIMED
+        self._latency_ns: int | None = None
         self.has_response = False
         self.began_ns = now_ns = monotonic_ns()
         self._traffic = traffic = None if kind == "probe" else meter.traffic
@@ -133,8 +144,8 @@ class MeasuredRequest:
             self.has_response = True
             if self._traffic is not None:
                 self._traffic.unanswered.discard(self)
-                if is_timed:
-                    self._bucket = bucket_of(elapsed_ns)
+            if is_timed:
+                self._latency_ns = elapsed_ns
         return elapsed_ns
 
     def note_chunk(self) -> None:
@@ -169,18 +180,16 @@ class MeasuredRequest:
             return
         if self._traffic is None:
             return
-        if not status and self._kind == "call" and self._bucket != UNTIMED:
-            meter.successes[self._bucket] += 1
-        else:
-            self._traffic.unanswered.discard(self)
-            self._count(status, FAILED if status in FAILURES else self._bucket)
+        latency_ns = self._latency_ns
+        if not status and self._kind == "call" and latency_ns is not None:
+            meter.latencies_ns.append(latency_ns)
+            if len(meter.latencies_ns) >= BATCH_SIZE:
+                meter.count_successes()
+            return
+        self._traffic.unanswered.discard(self)
+        bucket = UNTIMED if latency_ns is None else bucket_of(latency_ns)
+        meter.count(self._kind, status, FAILED if status in FAILURES else bucket)
 
     def count_overdue(self) -> None:
         """Count the request as overdue for the next traffic report."""
-        self._count("", OVERDUE)
-
-    def _count(self, status: str, bucket: int) -> None:
-        assert self._traffic is not None
-        meter, is_pinned = self._meter, self._kind == "pinned"
-        key = meter.service, meter.instance_id, meter.version, is_pinned, status, bucket
-        self._traffic.tally.attempts[key] += 1
+        self._meter.count(self._kind, "", OVERDUE)

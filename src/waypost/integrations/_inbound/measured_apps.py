@@ -163,10 +163,16 @@ class _MeasuredResponse:
 
     def run(self, app: Any) -> Iterable[bytes]:
         """Call the application, and return the body for the server."""
+        # A WebSocket takes over the connection, so its handshake bypasses ``start_response``.
+        if is_websocket := self._environ.get("HTTP_UPGRADE", "").lower() == "websocket":
+            self._request.respond("", is_timed=False)
+            self._request.note_chunk()
         try:
             body: Iterable[bytes] = app(self._environ, self._start)
-        except BaseException:
-            self._request.end(EXCEPTION)
+        except BaseException as error:
+            # With these exceptions, Flask-Sock prevents an HTTP response after a normal close.
+            is_closed = is_websocket and isinstance(error, ConnectionError | StopIteration)
+            self._request.end("" if is_closed else EXCEPTION)
             raise
         if type(body) in (list, tuple) or _is_file(body, self._environ):
             # Servers recognize these bodies, to set Content-Length or to use sendfile.
@@ -179,7 +185,15 @@ class _MeasuredResponse:
     def _start(self, status: str, *more: Any, **named: Any) -> Any:
         write = self._start_response(status, *more, **named)
         self._status = status_of_http(int(status[:3]))
-        return write
+        if self._request.has_response:
+            self._request.respond(self._status)
+
+        def write_measured(chunk: bytes) -> Any:
+            self._note_headers()
+            self._request.note_chunk()
+            return write(chunk)
+
+        return write_measured
 
     def _note_headers(self) -> None:
         """Record the response. A server sends the headers only together with the first chunk."""

@@ -247,7 +247,7 @@ class ServerRegistration:
         meter.service, meter.instance_id = self._service, self.details.get("id", "")
         meter.version, meter.traffic = self.details.get("version", ""), core_of(registry).traffic
         if meter.traffic is not None:
-            meter.traffic.report_as_provider(meter.move_successes)
+            meter.traffic.report_as_provider(meter.count_successes)
         client_loop_of(registry).submit(registry.report_load(meter.take))
 
     def _search(self, find: Callable[[], Listening | str]) -> Listening | None:

@@ -118,8 +118,9 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
             return state.generic_handlers, getattr(state, "registered_method_handlers", {})
         # The fields of an asyncio server have no names outside of Cython.
         fields: list[Any] = gc.get_referents(vars(server)["_server"])
-        (generic,) = (each for each in fields if type(each) is list)
-        (registered,) = [each for each in fields if type(each) is dict] or [{}]
+        lists: list[list[Any]] = [each for each in fields if type(each) is list]
+        tables: list[dict[str, Any]] = [each for each in fields if type(each) is dict] or [{}]
+        (generic,), (registered,) = lists, tables
         if all(hasattr(each, "service") for each in generic) and all(
             hasattr(each, "unary_unary") for each in registered.values()
         ):
