@@ -32,7 +32,8 @@ def build(file: Path) -> list[str]:
         return [go_program(file, GRPC_GO)]
     if file.suffix == ".java":
         return [*SMALL_JAVA, "-cp", java_class_path(HERE / "pom.xml", file), "Web"]
-    return node_command(file.parent / "node", file, *GRPC_JS, "grpc-health-check@2.1.0")
+    health = re.findall(r"`(grpc-health-check@.*?)`", PAGE)
+    return node_command(file.parent / "node", file, *GRPC_JS, *health)
 
 
 def start_orders(cluster: SecuredCluster) -> None:

@@ -453,7 +453,11 @@ NATIVE: dict[int, list[object]] = {
         for name in (NODE, "odd")
         for query in (b"", b"\0\1\0\0\0\1" + bytes(6) + b"\xc0\x0c" * 30_000)
     ],
-    wire.AGENT_TUNNEL: [wire.AgentTunnel(name, HOST, "") for name in (NODE, "odd", HUGE)],
+    wire.AGENT_TUNNEL: [
+        wire.AgentTunnel(name, HOST, "", api)
+        for name in (NODE, "odd", HUGE)
+        for api in ("http", "xds")
+    ],
 }
 
 _NAMED = {"serviceName": "odd", "instance": _HOST | {"metadata": _TIMEOUTS}}

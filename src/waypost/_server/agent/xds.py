@@ -24,6 +24,7 @@ from waypost._server.agent import forwarding, lookups
 from waypost._server.agent.cache import Key
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ACCOUNT_S
+from waypost._server.agent.consul_reads import POLL_S
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
 from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
@@ -50,7 +51,7 @@ from waypost._server.tenants import account_at
 from waypost.errors import Unavailable, WaypostError
 
 TOKEN_S: Final = 1.0
-"""How often a stream checks whether its default token was replaced, which is as often as it can."""
+"""How often a stream compares its default token, whose file the agent reads every second."""
 _CACHED_METHOD: Final = f"{SERVICE}/StreamAggregatedResources"
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -164,7 +165,7 @@ class _Relay:
                     if not self._method.startswith(SERVICE):
                         # The client's buffered reports are outdated by then, so let it drop them.
                         return await self._wait_for_node()
-            await session.wait_for_change(forwarding.RETRY_S)
+            await session.wait_for_change(forwarding.RETRY_S if may_hold else POLL_S)
             await pause(Priority.INPUT)  # A failover wakes all streams together.
 
     async def _attempt(self, stopping: asyncio.Event) -> Status:

@@ -260,6 +260,18 @@ async def test_tenant_cannot_take_all_streams(server: LocalServer, agent: Runnin
         assert await resolve(agent, "web") == {1}
 
 
+@pytest.mark.parametrize(("kind", "body"), [(tunnel.OPEN, b"\xc1"), (tunnel.MESSAGE, b"")])
+async def test_node_closes_a_tunnel_without_a_valid_opening(
+    server: LocalServer, agent: RunningAgent, kind: int, body: bytes
+) -> None:
+    assert agent.agent.session.tunnels is not None
+    async with agent.agent.session.tunnels.xds_stream("") as stream:
+        await tunnel.Tunnel(stream).write(kind, body)
+
+        assert await stream[0].read() == b""
+    await wait_until(lambda: not tunnels_of(server), "the node has ended the stream")
+
+
 async def test_node_ends_the_stream_of_a_silent_agent(
     server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
