@@ -37,7 +37,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
-waypost.asgi.registered(app, "storefront", id=INSTANCE, version=VERSION)
+# A gateway learns of a drain only at its next poll, so the server lingers.
+waypost.asgi.registered(app, "storefront", id=INSTANCE, version=VERSION, linger=3)
 
 
 @app.put("/orders/{order_id}")

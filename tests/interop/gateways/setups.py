@@ -17,7 +17,7 @@ from tests.support.clients.consul.programs import TRAEFIK
 from tests.support.clients.program import SHUTDOWN_POLL_S
 from tests.support.clients.xds.programs import envoy_program
 from tests.support.clients.xds.secured_cluster import HOSTS, NAME, SecuredCluster
-from tests.support.downloads import from_pypi, installed
+from tests.support.downloads import from_conda, installed
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.processes import WAYPOST, Process
@@ -131,7 +131,7 @@ class Setup:
             config = re.sub(r"    (headers|tls):\n.*\n", "", config)
         (self.directory / "traefik.yml").write_text(config)
         (self.directory / "routes.yml").write_text(file_of("routes.yml", {}))
-        self.start(from_pypi(TRAEFIK) / "bin/traefik", "--configfile", "traefik.yml")
+        self.start(from_conda("traefik", TRAEFIK), "--configfile", "traefik.yml")
 
     def start_nginx(self) -> None:
         """Start nginx with the DNS of an agent."""

@@ -15,6 +15,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.support.clients.consul.programs import TRAEFIK
 from tests.support.downloads import from_conda
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
@@ -37,7 +38,7 @@ def _private_ports() -> Iterator[None]:
 
 @pytest.fixture(scope="module")  # The download precedes the private network.
 def traefik() -> Path:
-    return Path(from_conda("traefik", "traefik=3.7.1"))
+    return Path(from_conda("traefik", TRAEFIK))
 
 
 class Shell(Process):
