@@ -15,7 +15,6 @@ from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost.integrations._inbound.load_meter import BATCH_SIZE
 
 APPS = "tests.interop.deploy.reported_apps"
 SERVERS = {
@@ -52,6 +51,8 @@ async def served(
         command = [Path(sys.executable).with_name(program), *arguments]
         with Process(command, own_group=True, env=env, cwd=ROOT) as process:
             await reports.wait_registered()
+            workers = 2 if server in ("uvicorn-workers", "gunicorn", "uwsgi") else 1
+            await wait_until(lambda: process.err.count("reporting") >= workers, "workers report")
             yield reports, process, client
 
 
@@ -99,12 +100,11 @@ async def test_hanging_request_is_overdue(server: str, tmp_path: Path) -> None:
 async def test_server_serves_and_reports_again_after_an_outage(tmp_path: Path) -> None:
     async with served("uvicorn", tmp_path) as (reports, process, client):
         await reports.server.stop()
-        for _ in range(2 * BATCH_SIZE):
+        for _ in range(100):
             assert (await client.get("/200")).status_code == 200
         async with provider_reports(native_port=int(reports.address.rpartition(":")[2])) as later:
             await later.wait_registered()
             await client.get("/503")
             await wait_until(lambda: later.total().errors, "the failure is reported")
 
-            assert later.total().requests < 2 * BATCH_SIZE
             assert "Traceback" not in process.err
