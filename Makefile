@@ -49,8 +49,18 @@ $(VENV)/.docs: $(VENV)/.package
 	@touch $@
 
 # pip would take a minute to compile these packages, and 'make test' imports only a tenth of them.
-$(VENV)/.dev: $(VENV)/.package
+$(VENV)/.dev: $(VENV)/.package $(VENV)/.xds-decoder
 	$(INSTALL) --no-compile --group dev
+	@touch $@
+
+# xds-protos would overwrite files of googleapis-common-protos and opentelemetry-proto. In its own
+# directory, and without __init__.py in their namespaces, it only adds the modules that they lack.
+DECODER = $(VENV)/lib/xds-decoder
+$(VENV)/.xds-decoder: $(VENV)/.made pyproject.toml $(LOCK)
+	rm -rf $(DECODER)
+	$(INSTALL) --no-compile --no-deps --target $(DECODER) --group xds-decoder
+	find $(DECODER)/google $(DECODER)/opentelemetry -name __init__.py -delete
+	echo ../../xds-decoder > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/xds-decoder.pth"
 	@touch $@
 
 # Compile the modules of 'make test' once, or its workers would all do so at the same time.
@@ -148,7 +158,7 @@ dist: $(VENV)/.packaging  ## Build the sdist and the wheel in dist/, and test th
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate \
 	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
-	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group docs --group packaging --output-file $(LOCK)
+	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)
 	echo setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
 		$(addprefix --extra=,consul etcd kubernetes nacos xds zookeeper)
 

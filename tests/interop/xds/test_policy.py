@@ -105,15 +105,24 @@ def gateway(node: Node, tmp_path: Path) -> Iterator[Gateway]:
         gateway.envoy.process.kill()  # The providers wait for their connections to close.
 
 
-def test_envoy_forwards_long_responses_websockets_and_http2(gateway: Gateway) -> None:
-    gateway.provider("a")
+def test_long_response_and_websocket_outlast_a_drain_in_envoy(gateway: Gateway) -> None:
+    provider = gateway.provider("a")
 
     with connect(f"ws://{gateway.envoy.address}/") as websocket:
-        assert gateway.client.get("/slow").text == "a"
+        with gateway.client.stream("GET", "/slow") as response:
+            gateway.register(provider, "draining")
+            poll_until(lambda: gateway.call(1) == {"503": 1})
+            assert response.read() == b"a"
         websocket.send("hello")
         assert websocket.recv(TIMEOUT_S) == "hello"
+
+
+def test_envoy_sends_http1_for_an_http2_caller(gateway: Gateway) -> None:
+    gateway.provider("a")
+
     with httpx.Client(http1=False, http2=True) as client:
         response = client.get(gateway.url)
+
     assert (response.http_version, response.text) == ("HTTP/2", "a")
 
 
