@@ -215,7 +215,7 @@ def serve_grpc() -> Iterator[Callable[[Any], int]]:
         yield serve
 
 
-@pytest.mark.parametrize("kind", GRPC_CLIENTS)
+@pytest.mark.parametrize("kind", ["grpcio", "grpc-js", "grpc-go"])
 def test_grpc_ejects_a_failing_instance_unless_it_is_the_last(
     kind: str, node: Node, serve_grpc: Callable[[Any], int], tmp_path: Path
 ) -> None:
@@ -243,6 +243,30 @@ def test_grpc_ejects_a_failing_instance_unless_it_is_the_last(
         poll_until(lambda: "a" not in client.call(1), client.log)
         # The ejection would last for 20 s.
         poll_until(lambda: "UNAVAILABLE: failing" in client.call(1), client.log, timeout_s=10)
+
+
+@pytest.mark.parametrize("kind", GRPC_CLIENTS)
+def test_no_grpc_call_fails_while_a_second_instance_comes_and_goes(
+    kind: str, node: Node, tmp_path: Path
+) -> None:
+    node.register("orders", "a")
+    counts = Counter[str]()
+
+    with GRPC_CLIENTS[kind](tmp_path / "client", node.xds, "xds:///orders") as client:
+        poll_until(lambda: client.call(1) == {"a": 1}, client.log)
+
+        def uses_second() -> bool:
+            counts.update(latest := client.call(20))
+            return "b" in latest
+
+        for number in range(10):
+            second = Instance("orders", f"b{number}", "127.0.0.1", node.providers["b"].grpc_port)
+            node.add(second)
+            poll_until(uses_second, client.log)
+            node.add(second, "draining")
+            poll_until(lambda: not uses_second(), client.log)
+
+    assert counts.keys() == {"a", "b"}
 
 
 OPEN_STREAMS = f"""

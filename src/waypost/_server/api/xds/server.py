@@ -23,6 +23,7 @@ from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.xds.client_view import ClientView
 from waypost._server.api.xds.consumer import XdsConsumer
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
@@ -402,6 +403,7 @@ class _StreamHandler:
         self._client_info: ClientInfo
         self._check: Callable[[], None]
         self._written_s = 0.0
+        self._view: ClientView
         self._size = 0
         self._client = ""
         self._due = asyncio.Event()
@@ -422,7 +424,8 @@ class _StreamHandler:
                 self._principal, self._client_info = admitted
                 ACCOUNT.set(self._client_info.account)
                 self._check = self._server.check_for(self._principal)
-                self.stream = self._make(self._server.filtered_for(self._principal))
+                self._view = ClientView(self._server.filtered_for(self._principal))
+                self.stream = self._make(self._view)
                 self.consumer = self._server.consumer_of(self.stream, *admitted)
                 streams.begin(self)
                 await self._serve(self._server.cut_off_test(self._context, is_behind_front))
@@ -480,7 +483,7 @@ class _StreamHandler:
             kind, refusal = delta.kind, stream.receive(delta)
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
-        self._client = self._client or client
+        self._client = self._view.client = self._client or client
         self.consumer.update(self._client)
         if refusal is not None:
             self._server.streams.refusal(refusal, self._client)

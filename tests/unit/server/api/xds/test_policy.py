@@ -11,6 +11,7 @@ from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import any_pb2
 
 from tests.support.nodes import running_server
+from tests.unit.server.api.xds.grpc_client import Stream, xds_registry
 from tests.unit.server.api.xds.records import record
 from tests.unit.server.api.xds.test_resources import CLASSES
 from waypost._server.api.xds.names import name_of
@@ -126,6 +127,22 @@ async def test_grpc_cannot_eject_the_last_instance() -> None:
         assert not await may_eject_after(1, "passing")
         assert await may_eject_after(2, "passing")
         assert not await may_eject_after(2, "draining")
+
+
+def test_only_libraries_that_eject_safely_get_outlier_detection() -> None:
+    received: dict[str, bool] = {}
+    with xds_registry() as registry:
+        registry.register("orders", "a", 1)
+        registry.register("orders", "b", 2)
+        for library in "gRPC Go", "gRPC Java", "":
+            stream = Stream(registry)
+            stream.request(CDS, "orders:grpc", node={"id": "n", "user_agent_name": library})
+            cluster = cluster_pb2.Cluster.FromString(stream.receive().resources[0].value)
+            stream.end()
+            assert cluster.HasField("circuit_breakers")
+            received[library] = cluster.HasField("outlier_detection")
+
+    assert received == {"gRPC Go": True, "gRPC Java": False, "": False}
 
 
 async def test_wildcard_omits_a_name_that_envoy_could_not_request() -> None:
