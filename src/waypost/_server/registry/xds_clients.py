@@ -91,6 +91,7 @@ class XdsClients:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._offset_ms = node.wall_ms() - node.clock() // 1_000_000
         self._run = secrets.token_hex(8)
         self._clients: dict[str, _Client] = {}
         self._heard: dict[str, tuple[str, int]] = {}
@@ -137,7 +138,7 @@ class XdsClients:
             name,
             digests,
             predecessors=int(is_resumed),
-            seeks_until_ms=self._node.wall_ms() + _RENEWAL_MS,
+            seeks_until_ms=self._now_ms() + _RENEWAL_MS,
         )
         self._change(replace(client, services=digests))
         self._is_seeking |= is_resumed and not client.serial
@@ -165,7 +166,7 @@ class XdsClients:
         return len(missing)
 
     def _cut_off(self, streams: Collection[str]) -> list[_Client]:
-        since_ns, now_ms = self._node.clock() - _SILENT_NS, self._node.wall_ms()
+        since_ns, now_ms = self._node.clock() - _SILENT_NS, self._now_ms()
         alive = {self._run, *(run for run, at_ns in self._heard.values() if at_ns > since_ns)}
         return [
             each
@@ -182,8 +183,12 @@ class XdsClients:
 
     # The table
 
+    def _now_ms(self) -> int:
+        """Return a Unix time that nodes can compare, and that ignores changes of the clock."""
+        return self._offset_ms + self._node.clock() // 1_000_000
+
     def _change(self, client: _Client) -> None:
-        until_ms = self._node.wall_ms() + REMEMBERED_MS
+        until_ms = self._now_ms() + REMEMBERED_MS
         client = replace(client, serial=client.serial + 1, until_ms=until_ms)
         self._clients[client.id] = self._unsent[client.id] = client
         self._is_saved = False
@@ -236,7 +241,7 @@ class XdsClients:
         # A stream with predecessors of its own comes first, or its successor would stop too early.
         for client in sorted(self._cut_off(self._clients), key=lambda each: -each.predecessors):
             by_name.setdefault((client.identity, client.name), []).append(client)
-        now_ms = self._node.wall_ms()
+        now_ms = self._now_ms()
 
         def sought(client: _Client) -> int:
             return client.predecessors if now_ms < client.seeks_until_ms else 0
@@ -254,7 +259,7 @@ class XdsClients:
                 self._change(replace(client, predecessors=client.predecessors - 1 + sought(before)))
 
     def _renew_and_expire(self) -> None:
-        now_ms = self._node.wall_ms()
+        now_ms = self._now_ms()
         due_ms = now_ms + REMEMBERED_MS - _RENEWAL_MS
         for client in [each for each in self._clients.values() if each.until_ms <= due_ms]:
             if client.run == self._run and client.state == _OPEN:
