@@ -237,8 +237,8 @@ async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.Monkey
 async def test_large_xds_response_waits_for_room() -> None:
     async with running_server() as server:
         client_info = server.registry.connection_tracker.enter("xds", "127.0.0.1")
-        second = xds._room_for(unread.UNREAD_BYTES_MAX, client_info)
-        async with xds._room_for(unread.UNREAD_BYTES_MAX, client_info):
+        second = xds.room_for(unread.UNREAD_BYTES_MAX, client_info)
+        async with xds.room_for(unread.UNREAD_BYTES_MAX, client_info):
             entering = asyncio.ensure_future(second.__aenter__())
             await asyncio.sleep(0)
             assert not entering.done()

@@ -95,6 +95,12 @@ def test_cluster_has_no_limit_and_ejects_a_minority(name: str) -> None:
     assert cluster.outlier_detection.max_ejection_percent.value < 50
 
 
+def test_envoys_retries_have_a_budget() -> None:
+    (limits,) = read(CDS, "orders").circuit_breakers.thresholds
+
+    assert limits.retry_budget.budget_percent.value == 20
+
+
 def test_only_instances_that_declare_tls_match_the_tls_socket() -> None:
     plain, other = TWO
     instance = msgspec.structs.replace(other.instance, meta={"scheme": "https"})
