@@ -538,7 +538,8 @@ class Registry:
             service: The service name, such as "orders" or "team-a/orders".
             health: The health state to match. The default, "resolvable", returns the healthy
                 instances, or the suspect ones if none is healthy. Under a split, this applies to
-                each version with a share. "any" returns all.
+                each version with a share, and the other versions are returned only if those have no
+                such instance. "any" returns all.
             tags: Only return instances that have all of these tags.
             zone: Only return instances in this zone.
             version: Only return instances with this version.

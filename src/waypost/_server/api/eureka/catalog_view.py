@@ -23,7 +23,7 @@ import asyncio
 import math
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final, Literal
 
@@ -386,7 +386,9 @@ class CatalogView:
         if before is not None and before.revision >= revision:
             return before
         records, preference = dict[InstanceId, Record](), Preference(catalog.routing(service))
-        weights = self._reads.locate(service).weights if catalog.spans_sites else {}
+        weights: Mapping[tuple[str, InstanceId], int] = (
+            self._reads.locate(service).weights if catalog.spans_sites else {}
+        )
         async for record in cooperatively(catalog.records(service)):
             records[record.instance.id] = record
             preference.add(record)
