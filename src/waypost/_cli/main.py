@@ -65,7 +65,7 @@ COMMANDS: Final = {
 """
 SERVER_COMMANDS: Final = {
     "serve": "Run a registry node.",
-    "agent": "Serve the Consul API and DNS on this machine.",
+    "agent": "Serve the Consul API, DNS and xDS on this machine.",
     "snapshot": "Save, inspect and restore backups.",
     "sync": "Continuously copy instances between two registries.",
     "demo": "Run a failover demo with live traffic.",

@@ -109,6 +109,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows_check_results": lambda v: v.catalog.shows_check_results() and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
+    "catalog.routed_services": lambda v: v.catalog.routed_services(),
     "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
@@ -151,7 +152,7 @@ SAME_FOR_ALL = {
     *("end_watch", "confirm_watch", "resume_watch"),
     *("catalog.now_ms", "catalog.mode", "catalog.spans_sites", "services.instance_count"),
     *("keys.revision_under", "keys.has_changed_under", "keys.nearest", "history.floor"),
-    *("nodes.rank", "restore"),
+    *("nodes.rank", "restore", "catalog.rules_revision"),
     *(f"{table}.revision" for table in TABLES if table != "services"),
 }
 """Members that return no stored entry. Adding one here needs a security review."""
@@ -176,6 +177,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
         await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
         await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
         await registry.register(RECORD.instance, ttl_ms=0)
+        await features.routing.set_split(SECRET, {"1": 100})
         check = Check(SECRET, kind="manual")
         await features.checks.put(
             "", "", Check("disk", kind="manual"), node=SECRET, output=SECRET, status="passing"
@@ -294,6 +296,7 @@ def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
 MAY_READ_UNFILTERED = {
     "consul/nomad.py": "the identity of a job, as which Nomad registers the job's service again",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
+    "xds/consumer.py": "the statistics of consumers",
     "xds/server.py": "the shared resource cache, which each stream reads through its own view",
     "nacos/app.py": "logins, and the default view",
     "nacos/connected_client.py": "the auth mode, and the client's own standby registrations",
