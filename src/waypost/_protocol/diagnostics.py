@@ -135,7 +135,7 @@ class TrafficSummary(TrafficFigures, frozen=True, gc=False):
     is_disputed: bool
     """Whether one identity reports very different errors or latencies than the others."""
     is_partial: bool
-    """Whether the node has dropped some reported data to stay within its limits."""
+    """Whether the node or a source has dropped some data to stay within its limits."""
 
     @property
     def has_bad_calls(self) -> bool:
@@ -195,7 +195,7 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     is_collected: bool
     """False if the node runs with ``--no-traffic``."""
     is_partial: bool
-    """Whether the node has dropped some reported data to stay within its memory limits."""
+    """Whether the node or a source has dropped some data to stay within its limits."""
     current: TrafficSummary | None
     """The current traffic, or None if the service is not measured."""
     since_ms: int

@@ -142,6 +142,8 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     services: dict[str, list[InstanceCounts]]
     calls: dict[str, CallCounts] = {}
     source: TrafficSource = "python"
+    is_partial: bool = False
+    """Whether the source has dropped some attempts, which marks the figures as partial."""
 
 
 class Overdue(msgspec.Struct, frozen=True, array_like=True, gc=False):

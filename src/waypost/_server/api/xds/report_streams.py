@@ -210,9 +210,10 @@ class ReportStream:
         consumer = principal.identity.name if principal and has_token else self._reader.client
         period_ms = round((self._clock() - began_s) * 1000)
         for report in self._reader.take_reports(consumer[:128], period_ms):
+            report.is_partial = is_partial
             # Ending the stream would also lose the client's reports on other services.
             try:
-                self._traffic.accept(principal, report, is_partial=is_partial)
+                self._traffic.accept(principal, report)
             except Denied as error:
                 self._client_info.note("denied", error.message)
             except (Invalid, Overloaded) as error:

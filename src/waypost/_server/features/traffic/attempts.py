@@ -61,7 +61,8 @@ class AttemptReports:
         consumer = principal.identity.name if principal and principal.has_token else report.consumer
         parts = tally.take_reports(report.source, consumer, report.period_ms)
         async for part in cooperatively(parts):
-            self._traffic.accept(principal, part, is_partial=report.is_partial)
+            part.is_partial = report.is_partial
+            self._traffic.accept(principal, part)
         if denial is not None:
             raise denial
         return ReportReceipt(self._traffic.interval_ms, unknown)

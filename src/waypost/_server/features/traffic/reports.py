@@ -130,10 +130,8 @@ class Traffic:
         """Return the time at which a slot begins, even if the wall clock has been set since."""
         return (slot * SLOT_S + round(self._wall_ms() / 1000 - self._now_s())) * 1000
 
-    def accept(
-        self, principal: Principal | None, report: TrafficReport, *, is_partial: bool = False
-    ) -> None:
-        """Validate and record a report from any API. ``is_partial`` says that it omits attempts.
+    def accept(self, principal: Principal | None, report: TrafficReport) -> None:
+        """Validate and record a report from any API.
 
         Raises:
             Invalid: The report is too large, or its numbers are inconsistent.
@@ -151,8 +149,6 @@ class Traffic:
         report.services = {name: rows for name, rows in services.items() if name not in denied}
         report.calls = {name: counts for name, counts in calls.items() if name not in denied}
         self.report(principal.identity.name if principal and principal.has_token else "", report)
-        for name in report.services if is_partial else ():
-            self.store.note_dropped(name, self._now_s())
         if principal is not None and denied:
             principal.require_request(kind, "report the traffic to", denied[0])
 
@@ -249,6 +245,8 @@ class Traffic:
             if calls.no_instance:
                 self.store.add_unrouted(reporter, name, calls.no_instance, period)
                 size += 2
+        for name in report.services | report.calls if report.is_partial else ():
+            self.store.note_partial(name, ended_s)
         size += len(report.calls)
         self._rows += size
         return size

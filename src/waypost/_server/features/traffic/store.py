@@ -252,9 +252,14 @@ class TrafficStore:
 
     def note_dropped(self, name: ServiceName, now_s: float) -> None:
         """Mark the figures of a service as partial, because a report was not stored."""
-        self.dropped_at = number = floor(now_s / SLOT_S)
+        self.dropped_at = floor(now_s / SLOT_S)
+        self.note_partial(name, now_s)
+
+    def note_partial(self, name: ServiceName, at_s: float) -> None:
+        """Mark the figures of one service as partial, without affecting those of the others."""
         if name in self.services:
-            self._open[number].services.setdefault(name, ServiceSlot(now_s)).is_partial = True
+            opened = self._open[max(floor(at_s / SLOT_S), self._first_open)]
+            opened.services.setdefault(name, ServiceSlot(at_s)).is_partial = True
 
     def _service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
         service = self.services.get(name)

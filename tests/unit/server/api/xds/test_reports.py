@@ -313,8 +313,7 @@ async def test_number_of_streams_is_limited(node: Node, monkeypatch: pytest.Monk
 async def test_flood_is_sampled_and_marked_as_partial(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await node.log(entry(ATTEMPT))
-    assert node.traffic.store.dropped_at < 0
+    assert not (await node.log(entry(ATTEMPT))).is_partial
     monkeypatch.setattr(report_streams, "ENTRIES_PER_S", 400)
     budget = ReportBudget(lambda: 0)
     monkeypatch.setattr(ReportBudget, "take", lambda _, *each, take=budget.take: take(*each))
@@ -322,7 +321,7 @@ async def test_flood_is_sampled_and_marked_as_partial(
     report = await node.log(*[entry(ATTEMPT)] * 1_000)
 
     assert 0 < report.services["orders"][0].counts.requests < 200
-    assert node.traffic.store.dropped_at > 0
+    assert report.is_partial
 
 
 def test_flood_leaves_room_for_other_tenants_and_ends_with_the_second() -> None:

@@ -157,6 +157,22 @@ async def test_node_that_only_hears_of_a_provider_does_not_count_its_requests() 
     assert requests == pytest.approx({"python": 200, "provider": 50})
 
 
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_partial_report_marks_only_its_services_on_every_node(is_relayed: bool) -> None:
+    harness = TrafficHarness()
+    rows = {"orders": [InstanceCounts("i-1", "1", counts(100))]}
+    report = TrafficReport("edge", 5_000, rows, source="log", is_partial=True)
+    await harness.wait(5)
+    if is_relayed:
+        await harness.traffic._take_relayed(msgspec.msgpack.encode((0.0, [("edge", 0.0, report)])))
+    else:
+        harness.traffic.accept(None, report)
+    await harness.wait(20)
+
+    assert (await harness.read()).is_partial
+    assert not (await views.traffic_list(harness.traffic, lambda _: True)).is_partial
+
+
 @pytest.mark.parametrize("service", ["orders", "unknown"])
 async def test_calls_without_an_instance_are_errors(service: str) -> None:
     harness = TrafficHarness()
