@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections import Counter
 from collections.abc import Collection
 from hashlib import blake2b
 from pathlib import Path
@@ -25,10 +24,12 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol import wire
+from waypost._protocol.identities import ANYONE, LOCAL
 from waypost._server.catalog.permissions import may_request
 from waypost._server.pki.private_files import replace_private
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel
+from waypost._server.tenants import in_turns
 from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.server")
@@ -178,8 +179,12 @@ class XdsClients:
     def _uses(self, client: _Client, service: ServiceName, digest: bytes) -> bool:
         if client.services is not None:
             return digest in client.services
-        identity = self._node.catalog.identities.by_name.get(client.identity)
-        return may_request(identity, wire.RESOLVE, service) if identity else not client.identity
+        identities = self._node.catalog.identities
+        if not (client.identity or identities.is_enforced):
+            return True
+        names = (client.identity,) if client.identity else (ANYONE, LOCAL)
+        candidates = filter(None, map(identities.by_name.get, names))
+        return any(may_request(identity, wire.RESOLVE, service) for identity in candidates)
 
     # The table
 
@@ -266,13 +271,10 @@ class XdsClients:
                 self._change(client)
             elif client.until_ms <= now_ms:
                 del self._clients[client.id]
-        if (excess := len(self._clients) - CLIENTS_MAX) > 0:
-            # The identity with the most streams loses its own, beginning with those that are gone.
-            ((identity, _),) = Counter(
-                each.identity for each in self._clients.values()
-            ).most_common(1)
-            own = [each for each in self._clients.values() if each.identity == identity]
-            for client in sorted(own, key=lambda each: -each.state)[:excess]:
+        if len(self._clients) > CLIENTS_MAX:
+            # The largest tenant loses its own streams, beginning with those that are gone.
+            by_state = sorted(self._clients.values(), key=lambda each: each.state)
+            for client in in_turns(by_state, lambda each: each.identity)[CLIENTS_MAX:]:
                 del self._clients[client.id]
 
     def _save(self) -> None:

@@ -16,7 +16,7 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.identities import ANYONE, Grants, sha256_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.resources import EDS
@@ -76,7 +76,8 @@ def consumers(server: LocalServer) -> list[tuple[str, str]]:
 
 
 async def allow(server: LocalServer, name: str, grants: Grants) -> None:
-    request = AccessRequest("allow", name, grants, sha256_of(token_for(name)), replaces=True)
+    token_hash = b"" if name == ANYONE else sha256_of(token_for(name))
+    request = AccessRequest("allow", name, grants, token_hash, replaces=True)
     await server.features.identities.handle(request)
 
 
@@ -188,12 +189,26 @@ async def test_cut_off_client_is_forgotten(
     await wait_until(lambda: not table._clients, "the table is empty")
 
 
+async def test_client_without_a_token_delays_only_the_drains_that_it_may_see(
+    server: LocalServer,
+) -> None:
+    await server.register("pay", "a")
+    await secure(server)
+    await allow(server, ANYONE, Grants(resolve=("web*",)))
+    table = server.registry.xds_clients
+    table.put("stream", "", "", [f"web{n}" for n in range(xds_clients.SERVICES_MAX + 1)])
+    table.end("stream", is_cut_off=True)
+
+    assert (await drain(server), await drain(server, service="pay")) == ((1, 1), (0, 0))
+
+
+@pytest.mark.parametrize("greedy", ["greedy", "pod-{}@greedy"], ids=["identity", "trust rule"])
 async def test_tenant_with_many_streams_displaces_only_its_own(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, greedy: str
 ) -> None:
     monkeypatch.setattr(xds_clients, "CLIENTS_MAX", 3)
     table = server.registry.xds_clients
-    for number, identity in enumerate(["shop", *["greedy"] * 9]):
+    for number, identity in enumerate(["shop", *map(greedy.format, range(9))]):
         table.put(str(number), identity, "", ["web" if identity == "shop" else "own"])
         table.end(str(number), is_cut_off=True)
     await wait_until(lambda: len(table._clients) == 3, "the table shrinks")
