@@ -31,12 +31,12 @@ from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.traffic import FIRST_ATTEMPTS_MAX, PATIENCE_S, TrafficReporter
+from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
 from waypost._protocol.preference import called
 from waypost._protocol.queries import select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult
-from waypost._protocol.traffic import bucket_of
+from waypost._protocol.traffic import PATIENCE_S, bucket_of
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
 

@@ -46,14 +46,6 @@ FIRST_ATTEMPTS_MAX: Final = 10
 
 By default, no call makes more attempts.
 """
-PATIENCE_S: Final = 0.9
-"""How long a caller must have waited for its cancellation to count as a failed call.
-
-The value is just below one second, the shortest common timeout. A caller that stops sooner has
-probably lost interest.
-"""
-STREAM_S: Final = 60.0
-"""The age from which a stream that breaks is no failed call. Every deployment ends such streams."""
 
 
 class _OpenAttempt(Protocol):

@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from waypost._protocol.traffic import CONSUMER_CHARS_MAX
+
 ATTEMPTS_PER_REPORT_MAX: Final = 1_000
 """The number of items in one report, which can then be decoded in about a millisecond."""
 NAME_CHARS_MAX: Final = 300
@@ -46,7 +48,7 @@ class AttemptReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The attempts, in any order. Split a longer list into several reports."""
     period_ms: Annotated[int, Meta(ge=0, lt=2**32)] = 5_000
     """The length of the period that the report covers, which ends now, in milliseconds."""
-    consumer: Annotated[str, Meta(max_length=128)] = "gateway"
+    consumer: Annotated[str, Meta(max_length=CONSUMER_CHARS_MAX)] = "gateway"
     """The sender's name in the traffic figures. The identity of a token replaces it."""
     source: Literal["log", "provider"] = "log"
     """`provider` if the instance itself has counted the requests, which needs `register`."""

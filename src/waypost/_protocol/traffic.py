@@ -33,6 +33,16 @@ OVERDUE_S: Final = 5
 
 Many clients wait for minutes or forever, so a rollout cannot wait for their timeouts.
 """
+PATIENCE_S: Final = 0.9
+"""How long a caller must have waited for its cancellation to count as a failed call.
+
+The value is just below one second, the shortest common timeout. A caller that stops sooner has
+probably lost interest.
+"""
+STREAM_S: Final = 60.0
+"""The age from which a stream that breaks is no failed call. Every deployment ends such streams."""
+CONSUMER_CHARS_MAX: Final = 128
+"""The length at which a consumer's own name is cut, so that it cannot fill a node's memory."""
 ROWS_PER_REPORT_MAX: Final = 200
 """The maximum number of instances, and of services, in one frame, which keeps it cheap."""
 REPORT_BYTES_MAX: Final = 256 << 10

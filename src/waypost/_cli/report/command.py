@@ -26,7 +26,7 @@ from waypost._client.registry import core_of
 from waypost._client.signals import STOP, on_signals
 from waypost._log_limit import LogLimit
 from waypost._protocol.attempts import ReportReceipt
-from waypost._protocol.traffic import REPORT_S
+from waypost._protocol.traffic import CONSUMER_CHARS_MAX, REPORT_S
 from waypost.errors import Denied, WaypostError, redacted, with_cause
 
 POLL_S: Final = 0.05
@@ -67,7 +67,7 @@ def report(server: str) -> int | None:
 class _Reporter:
     def __init__(self, reader: LineReader) -> None:
         self._reader, self._counts = reader, LogCounts(time.time())
-        self._consumer = os.environ.get("WAYPOST_SERVICE", "")[:128] or "gateway"
+        self._consumer = os.environ.get("WAYPOST_SERVICE", "")[:CONSUMER_CHARS_MAX] or "gateway"
         self._warnings = LogLimit(1, WARN_S)
         self._explained = dict(self._counts.lines)
         """The numbers of lines at the time of the latest warning about each kind."""

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar
 
 from waypost._balance import Outcome
 from waypost._client.service import StartedCall, status_of_error
-from waypost._client.traffic import STREAM_S
 from waypost._protocol.statuses import RESET
+from waypost._protocol.traffic import STREAM_S
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 

@@ -14,10 +14,10 @@ from grpc import StatusCode
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.service import StartedCall
-from waypost._client.traffic import STREAM_S
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
 from waypost._protocol.statuses import CONNECT
+from waypost._protocol.traffic import STREAM_S
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of

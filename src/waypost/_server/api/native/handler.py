@@ -43,6 +43,7 @@ from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
     Principal,
+    identity_name,
     not_admitted,
     principal_of,
 )
@@ -435,7 +436,7 @@ class RequestHandler:
                 field="services",
             )
         report, principal, traffic = decode_report(body), self._principal, self._features.traffic
-        report.consumer = self._watches.consumer_name(principal, report.consumer[:128])
+        report.consumer = self._watches.consumer_name(principal, report.consumer)
         traffic.accept(principal, report)
         self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
 
@@ -452,7 +453,7 @@ class RequestHandler:
         service, principal = validate_service(overdue.service), self._principal
         validate_instance_id(overdue.id)
         self._require(wire.OVERDUE, "report the traffic to", service)
-        tenant = tenant_of(principal.identity.name) if principal and principal.has_token else ""
+        tenant = tenant_of(identity_name(principal))
         counts = self._features.overdue.report(tenant, service, overdue.id)
         self._connection.send(wire.PIECE, frame_id, wire.encode(counts))
 

@@ -10,13 +10,14 @@ import msgspec
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
@@ -290,7 +291,7 @@ class NativeWatches:
         ):
             self._features.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
-            name = partial(self.consumer_name, principal, watch.consumer[:128])
+            name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(name, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
@@ -315,7 +316,7 @@ class NativeWatches:
         session = self._node.catalog.sessions.find(session_id) if session_id else None
         if session is not None and session.held:
             return session.held[0]
-        return principal.identity.name if principal and principal.has_token else claimed
+        return identity_name(principal) or claimed[:CONSUMER_CHARS_MAX]
 
     def on_choice(self, watch_id: int, body: bytes) -> None:
         native = self._open.get(watch_id)

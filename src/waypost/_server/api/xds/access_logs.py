@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from waypost._client.traffic import PATIENCE_S, STREAM_S
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import (
     CANCELED,
@@ -28,7 +27,7 @@ from waypost._protocol.statuses import (
     status_of_http,
 )
 from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED
-from waypost._protocol.traffic import TrafficReport, bucket_of
+from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport, bucket_of
 from waypost._server.api.xds.messages import client_of, parse
 from waypost._server.api.xds.names import ROUTE_PREFIX, service_of, version_of
 from waypost._server.api.xds.report_reader import (

@@ -5,18 +5,16 @@ A client consumes the services whose endpoints it requests and may see.
 
 import secrets
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
+from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.xds.stream import Receipt, XdsStream
 from waypost._server.registry.auth.connections import ClientInfo
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.xds_clients import SERVICES_MAX
 from waypost.model import ServiceName
-
-_NAME_CHARS_MAX: Final = 128
-"""The length of a consumer's name, as for the native protocol."""
 
 
 class XdsConsumer:
@@ -31,7 +29,7 @@ class XdsConsumer:
     ) -> None:
         self._registry, self._stream, self._client_info = registry, stream, client_info
         self._principal = principal
-        self._identity = principal.identity.name if principal and principal.has_token else ""
+        self._identity = identity_name(principal)
         self._id = secrets.token_hex(8)
         self._name = ""
         self._services: set[ServiceName] = set()
@@ -42,7 +40,7 @@ class XdsConsumer:
 
     def update(self, name: str) -> None:
         """Apply the changes to the stream's subscriptions. ``name`` is the client's own name."""
-        self._name, endpoints = name[:_NAME_CHARS_MAX], self._stream.endpoints
+        self._name, endpoints = name[:CONSUMER_CHARS_MAX], self._stream.endpoints
         if endpoints is None:
             return
         if changes := endpoints.take_service_changes():

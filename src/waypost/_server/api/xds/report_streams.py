@@ -18,19 +18,17 @@ from typing import Final, cast
 
 import grpc.aio
 
-from waypost._protocol import wire
-from waypost._protocol.traffic import REPORT_BYTES_MAX
+from waypost._protocol.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._server.api.xds.access_logs import AccessLogs
 from waypost._server.api.xds.load_reports import LoadReports
 from waypost._server.api.xds.report_reader import ReportReader
 from waypost._server.api.xds.streams import STREAMS_MAX
-from waypost._server.catalog.permissions import may_request
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.addresses import ServiceAddresses
-from waypost._server.features.traffic.reports import INTERVAL_S_MAX
+from waypost._server.features.traffic.reports import INTERVAL_S_MAX, may_report
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.runtime.chunking import Steps, pause
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Denied, Invalid, Overloaded, Unavailable
@@ -178,10 +176,7 @@ class ReportStream:
         self._client_info.hold_more(UNFINISHED, -size)
 
     def _addresses_of(self, service: ServiceName) -> Steps[ServiceAddresses] | None:
-        principal = self._principal
-        if principal is None or not principal.is_limited:
-            return self._addresses.of(service)
-        is_allowed = may_request(principal.identity, wire.TRAFFIC, service)
+        is_allowed = may_report(self._principal, self._reader.source, service)
         return self._addresses.of(service) if is_allowed else None
 
     def _note_counts(self) -> None:
@@ -206,10 +201,9 @@ class ReportStream:
         if began_s is None:
             return
         principal, is_partial, self._is_partial = self._principal, self._is_partial, False
-        has_token = principal is not None and principal.has_token
-        consumer = principal.identity.name if principal and has_token else self._reader.client
+        consumer = identity_name(principal) or self._reader.client[:CONSUMER_CHARS_MAX]
         period_ms = round((self._clock() - began_s) * 1000)
-        for report in self._reader.take_reports(consumer[:128], period_ms):
+        for report in self._reader.take_reports(consumer, period_ms):
             report.is_partial = is_partial
             # Ending the stream would also lose the client's reports on other services.
             try:

@@ -35,7 +35,7 @@ from waypost._protocol.wire import LoginToken, encode
 from waypost._server.catalog.identities import identity_shortage, login_shortage, token_shortage
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, identity_name
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
@@ -88,9 +88,7 @@ class WorkloadLogins:
         if self._node.is_blank:
             raise Unavailable("This node has not yet received the catalog. Try another node.")
         # A renewal counts toward its identity, so a forger at the same address cannot delay it.
-        known = client.principal
-        anonymous = account_at(network_of(client.address))
-        sender = known.identity.name if known and known.has_token else anonymous
+        sender = identity_name(client.principal) or account_at(network_of(client.address))
         rule, (name, claims), precedents = await self.issuers.verify(text, sender)
         issue = partial(self._issue, rule.as_issued, precedents, name, str(claims["sub"]), client)
         if len(encode(claims)) > RECORDED_BYTES_MAX:

@@ -4,14 +4,13 @@ import asyncio
 from typing import Final
 from weakref import WeakValueDictionary
 
-from waypost._client.traffic import PATIENCE_S
-from waypost._protocol import wire
 from waypost._protocol.attempts import Attempt, AttemptReport, ReportReceipt
 from waypost._protocol.statuses import CANCELED, FAILURES, STATUSES, status_of_http
 from waypost._protocol.tally import Tally
+from waypost._protocol.traffic import PATIENCE_S
 from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
-from waypost._server.features.traffic.reports import Traffic
-from waypost._server.registry.auth.principals import PRINCIPAL, require_request
+from waypost._server.features.traffic.reports import Traffic, require_report
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost.errors import Denied, Invalid
 from waypost.model import ServiceName, validate_service
@@ -40,11 +39,11 @@ class AttemptReports:
         async for attempt in cooperatively(report.attempts):
             item = attempt, _status_of(attempt)
             by_service.setdefault(validate_service(attempt.service), []).append(item)
-        kind = wire.LOAD if report.source == "provider" else wire.TRAFFIC
+        principal = PRINCIPAL.get()
         tally, unknown, denial = Tally(), dict[ServiceName, list[str]](), None
         async for service, attempts in cooperatively(by_service.items()):
             try:  # The response would reveal whether an address belongs to the service.
-                require_request(kind, "report the traffic to", service)
+                require_report(principal, report.source, service)
             except Denied as error:
                 denial = error
                 continue
@@ -57,8 +56,7 @@ class AttemptReports:
             }
             if missing:
                 unknown[service] = sorted(missing)
-        principal = PRINCIPAL.get()
-        consumer = principal.identity.name if principal and principal.has_token else report.consumer
+        consumer = identity_name(principal) or report.consumer
         parts = tally.take_reports(report.source, consumer, report.period_ms)
         async for part in cooperatively(parts):
             part.is_partial = report.is_partial

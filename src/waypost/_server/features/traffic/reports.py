@@ -21,12 +21,12 @@ from waypost._protocol.traffic import (
     TrafficReport,
     TrafficSource,
 )
-from waypost._server.catalog.permissions import may_request
+from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost._server.tenants import SharedLimit, tenant_of
@@ -139,18 +139,15 @@ class Traffic:
             Overloaded: The principal's tenant sends too many reports.
         """
         validate_report(report)
-        services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
+        services = {validate_service(name): rows for name, rows in report.services.items()}
         calls = {validate_service(name): counts for name, counts in report.calls.items()}
-        # Like its load, only an instance itself may report the requests that it has served.
-        kind = wire.LOAD if report.source == "provider" else wire.TRAFFIC
-        if principal is not None and principal.is_limited:
-            denied = [n for n in services | calls if not may_request(principal.identity, kind, n)]
+        refused = [n for n in services | calls if not may_report(principal, report.source, n)]
         # A grant that was withdrawn must not hide the client's calls to other services.
-        report.services = {name: rows for name, rows in services.items() if name not in denied}
-        report.calls = {name: counts for name, counts in calls.items() if name not in denied}
-        self.report(principal.identity.name if principal and principal.has_token else "", report)
-        if principal is not None and denied:
-            principal.require_request(kind, "report the traffic to", denied[0])
+        report.services = {name: rows for name, rows in services.items() if name not in refused}
+        report.calls = {name: counts for name, counts in calls.items() if name not in refused}
+        self.report(identity_name(principal), report)
+        for name in refused:
+            require_report(principal, report.source, name)
 
     def report(self, identity: str, report: TrafficReport) -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
@@ -289,6 +286,23 @@ def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
     for row in rows:
         (totals.get(row.version) or totals.setdefault(row.version, Counts())).add(row.counts)
     return totals
+
+
+def may_report(principal: Principal | None, source: TrafficSource, service: ServiceName) -> bool:
+    """Return True if a principal may report a service's traffic as this source."""
+    if principal is None or not principal.is_limited:
+        return True
+    # Like its load, only an instance itself may report the requests that it has served.
+    kind = wire.LOAD if source == "provider" else wire.TRAFFIC
+    return may_request(principal.identity, kind, service)
+
+
+def require_report(
+    principal: Principal | None, source: TrafficSource, service: ServiceName
+) -> None:
+    """Raise ``Denied`` unless ``may_report`` returns True."""
+    if principal is not None and not may_report(principal, source, service):
+        raise denied(principal.identity, f"report the traffic to {service!r}")
 
 
 def validate_report(report: TrafficReport) -> None:

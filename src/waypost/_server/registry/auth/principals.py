@@ -329,6 +329,11 @@ def using_principal(principal: Principal | None) -> Generator[None]:
         PRINCIPAL.reset(before)
 
 
+def identity_name(principal: Principal | None) -> str:
+    """Return the name of a principal's identity, or "" if the client has sent no token."""
+    return principal.identity.name if principal and principal.has_token else ""
+
+
 def current_account() -> str:
     """Return the account that the current request counts toward, or "" if it has no limits."""
     principal = PRINCIPAL.get()
