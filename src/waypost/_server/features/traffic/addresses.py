@@ -42,11 +42,13 @@ class _Holder(msgspec.Struct, gc=False):
 class ServiceAddresses:
     """The current and recent addresses of one service."""
 
-    def __init__(self, catalog: Catalog, now_ms: int) -> None:
+    def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:
         self.catalog, self.revision = catalog, catalog.history.revision
         self.built_ms = self.now_ms = now_ms
         self._by_id: dict[InstanceId, _Holder] = {}
         self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
+        self.building = _build(self, service)
+        """The steps that fill the index. All lookups that wait for it share them."""
 
     def __len__(self) -> int:
         return len(self._by_address)
@@ -107,10 +109,12 @@ class InstanceAddresses:
         catalog, now_ms = self._catalog(), self._cluster_ms()
         index = self._indexes.get(service)
         if index is None or index.catalog is not catalog or index.revision < catalog.history.floor:
-            index = yield from _build(catalog, service, now_ms)
             self._indexes.pop(service, None)
-            if index:
-                self._indexes[service] = index
+            index = self._indexes[service] = ServiceAddresses(catalog, service, now_ms)
+        for _ in index.building:  # With "yield from", a canceled lookup would close the steps.
+            yield
+        if not index and self._indexes.get(service) is index:
+            del self._indexes[service]  # Clients can invent any number of names.
         revision = catalog.history.revision
         if index.revision < revision:
             for entry in catalog.history.entries(index.revision, service):
@@ -128,9 +132,9 @@ class InstanceAddresses:
             del self._indexes[service]
 
 
-def _build(catalog: Catalog, service: ServiceName, now_ms: int) -> Steps[ServiceAddresses]:
-    index, records = ServiceAddresses(catalog, now_ms), catalog.records(service)
-    recent: list[EntryChanges] = []
+def _build(index: ServiceAddresses, service: ServiceName) -> Steps[None]:
+    catalog, now_ms = index.catalog, index.built_ms
+    records, recent = catalog.records(service), list[EntryChanges]()
     for entry in catalog.history.backwards(service, index.revision + 1):
         if entry.at_ms < now_ms - LEFT_MS:
             break
@@ -141,7 +145,6 @@ def _build(catalog: Catalog, service: ServiceName, now_ms: int) -> Steps[Service
     for record in records:
         index.note(record, index.revision, now_ms, is_gone=False)
         yield
-    return index
 
 
 def _apply(index: ServiceAddresses, entry: EntryChanges, service: ServiceName) -> Steps[None]:

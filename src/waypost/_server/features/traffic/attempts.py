@@ -1,8 +1,6 @@
 """Turn the attempts that a gateway reports by address into traffic reports."""
 
-import asyncio
 from typing import Final
-from weakref import WeakValueDictionary
 
 from waypost._protocol.attempts import Attempt, AttemptReport, ReportReceipt
 from waypost._protocol.statuses import CANCELED, FAILURES, STATUSES, status_of_http
@@ -24,8 +22,6 @@ class AttemptReports:
 
     def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
         self._traffic, self._addresses = traffic, addresses
-        self._indexing = WeakValueDictionary[ServiceName, asyncio.Lock]()
-        """A lock per service, so that simultaneous reports do not each build its index."""
 
     async def accept(self, report: AttemptReport) -> ReportReceipt:
         """Record the current principal's report, in time slices.
@@ -47,8 +43,7 @@ class AttemptReports:
             except Denied as error:
                 denial = error
                 continue
-            async with self._indexing.setdefault(service, asyncio.Lock()):
-                index = await in_slices(self._addresses.of(service))
+            index = await in_slices(self._addresses.of(service))
             missing = {
                 attempt.address
                 async for attempt, status in cooperatively(attempts)

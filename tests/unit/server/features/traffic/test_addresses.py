@@ -52,3 +52,17 @@ async def test_period_in_which_an_address_changed_its_version_counts_for_neither
         assert find(server, "127.1.0.1:8000") is None
         await server.registry.deregister("orders", "b")
         assert find(server, "127.1.0.1:8000") == ("a", "2")
+
+
+async def test_simultaneous_lookups_share_one_index_even_if_the_first_is_canceled() -> None:
+    async with running_server() as server:
+        for number in range(1, 4):
+            await server.register("orders", f"i{number}", host=f"127.1.0.{number}")
+        canceled, waiting = (server.features.addresses.of("orders") for _ in range(2))
+        next(canceled)
+        next(waiting)
+        canceled.close()
+
+        index = at_once(server.features.addresses.of("orders"))
+        assert len(index) == 3
+        assert at_once(waiting) is index
