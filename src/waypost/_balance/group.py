@@ -33,7 +33,7 @@ class Group:
         self.policy, self.affinity, self._random = policy, affinity, random
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         """The healthy instances, or the suspect ones if none is healthy."""
-        self.spares: tuple[TrackedEndpoint, ...] = ()
+        self.reserves: tuple[TrackedEndpoint, ...] = ()
         """The other suspect instances of a version, which receive only retries."""
         self.expected: Sequence[TrackedEndpoint] = ()
         """The instances that should be serving, whether or not they are healthy."""
@@ -67,8 +67,8 @@ class Group:
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
     ) -> TrackedEndpoint | None:
         """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
-        spares = (e for e in self.spares if e.id not in skipped and e.returns_ns <= now_ns)
-        return self._untried(skipped, digest, now_ns) or next(spares, None)
+        reserves = (e for e in self.reserves if e.id not in skipped and e.returns_ns <= now_ns)
+        return self._untried(skipped, digest, now_ns) or next(reserves, None)
 
     def _untried(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int

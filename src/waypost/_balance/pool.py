@@ -251,7 +251,7 @@ class ServicePool:
         if not (version and self.allows_pinning):
             return self.serving
         group = self._routing.groups.get(version)
-        return group.endpoints + group.spares if group else ()
+        return group.endpoints + group.reserves if group else ()
 
     def _digest(self, key: AffinityKey | None) -> bytes | None:
         if key is None:

@@ -42,7 +42,7 @@ not changed by then, the registry cannot write, or it ignores or lacks this cons
 """
 
 
-def _may_be_spare(record: Record) -> bool:
+def _may_be_reserve(record: Record) -> bool:
     # An unconfirmed instance must not make its version count as usable.
     return is_resolvable(record) and not is_unconfirmed(record)
 
@@ -142,12 +142,12 @@ class Routing:
             used = set(usable)
             for version, some in members.items():
                 endpoints = tuple(each for each in some if each in used)
-                spares = tuple(e for e in some if e not in used and _may_be_spare(e.record))
+                reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
                 if not endpoints:  # Pinned calls and retries can still reach the version.
-                    endpoints, spares = spares, ()
+                    endpoints, reserves = reserves, ()
                 if endpoints:
                     group = self.groups.get(version) or self._new_group()
-                    group.endpoints, group.spares, group.expected = endpoints, spares, some
+                    group.endpoints, group.reserves, group.expected = endpoints, reserves, some
                     self._next_groups[version] = group
             best = set(tiers_of(rule, self._next_groups)[0])
             usable = tuple(each for each in usable if each.instance.version in best)
@@ -166,7 +166,7 @@ class Routing:
             self.versions = versions
             for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
                 endpoint.why = f"ejected because {endpoint.why_ejected}"
-            serving += tuple(each for version in shares for each in groups[version].spares)
+            serving += tuple(each for version in shares for each in groups[version].reserves)
             self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
         else:
             dues_ns.append(whole.share_out(self._zone, now_ns))
@@ -177,7 +177,7 @@ class Routing:
                 break
             lower = sorted((groups[v] for v in tier), key=lambda g: g.endpoints[0].record.suspect)
             lower_tiers.append(lower)
-            serving += tuple(each for group in lower for each in group.endpoints + group.spares)
+            serving += tuple(each for group in lower for each in group.endpoints + group.reserves)
         self.groups, self._lower_tiers, self.serving = groups, lower_tiers, serving
         return min(dues_ns)
 

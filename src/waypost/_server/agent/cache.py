@@ -68,7 +68,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     uses_default_token: bool = False
     is_minor: bool = False
     """True if the entry is not a lookup. An account loses such entries before its lookups."""
-    is_spare: bool = False
+    is_disposable: bool = False
     """True if any made-up name yields such a response. These entries are evicted first."""
     is_saved: bool = True
     counters: tuple[int, ...] = ()
@@ -87,7 +87,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     @property
     def rank(self) -> int:
         """The position in the order of eviction. DNS is last, as its clients have no tokens."""
-        return 0 if self.is_spare else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
+        return 0 if self.is_disposable else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
 
     @property
     def checked_s(self) -> float:
@@ -107,9 +107,9 @@ class _Saved(msgspec.Struct):
 class Cache:
     """A bounded set of entries.
 
-    A full cache first drops the abandoned entries, and the spare ones of clients without a token.
-    It then drops the least recently used entry of the lowest rank in the largest account of the
-    largest tenant, so a client that reads many names displaces only its own entries. Clients
+    A full cache first drops the abandoned entries, and the disposable ones of clients without a
+    token. It then drops the least recently used entry of the lowest rank in the largest account of
+    the largest tenant, so a client that reads many names displaces only its own entries. Clients
     without a token can share or invent addresses, so among them the rank counts before the account.
     """
 

@@ -176,7 +176,7 @@ class ConsulReads:
             request=key[1] if is_saved else b"",
             uses_default_token=not request.token,
             is_minor=not path.startswith(_LOOKUPS),
-            is_spare=status == 404 or response.body.strip() == b"[]",
+            is_disposable=status == 404 or response.body.strip() == b"[]",
             is_saved=is_saved,
             counters=counters,
             stamp=stamp_of(changes, counters),

@@ -284,7 +284,7 @@ class DnsProxy:
             cluster=cluster,
             revision=response.revision,
             is_minor=True,
-            is_spare=_is_spare(question, response.reply),
+            is_disposable=_is_disposable(question, response.reply),
         )
         if not response.digest:
             lookups.cache.drop(of_copy)
@@ -303,7 +303,7 @@ class DnsProxy:
             entry.body, entry.is_minor = response.copy, not answer.items
             entry.counters = tuple(set(map(counter_of, answer.services)))
             # Tenants share an address, so only the service tells whose names fill the cache.
-            if response.owner and not (entry.is_minor or entry.is_spare):
+            if response.owner and not (entry.is_minor or entry.is_disposable):
                 entry.account = response.owner
         entry.subject, entry.headers = of_copy[1], [(_DIGEST, response.digest)]
         entry.request, entry.stamp = data, stamp_of(changes, entry.counters)
@@ -335,7 +335,7 @@ def _keys(question: Question, over_tcp: bool) -> tuple[Key, Key]:
     return (DNS_OWNER, wire.encode(subject)), (DNS_OWNER, wire.encode((question, over_tcp)))
 
 
-def _is_spare(question: Question, reply: bytes) -> bool:
+def _is_disposable(question: Question, reply: bytes) -> bool:
     """Return True if a client could get any number of such replies by making up questions."""
     is_usual = question.kind in (A, AAAA, SRV) and question.rr_class == IN
     return reply[3] & 0xF == NXDOMAIN or not is_usual or b"addr" in question.labels[1:2]

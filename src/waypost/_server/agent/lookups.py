@@ -171,7 +171,7 @@ class Lookups:
         changes, cache = self._session.changes, self.cache
         changed: list[Entry] = []
         old: list[Entry] = []
-        for entry in sorted(cache, key=lambda each: (each.is_spare, each.checked_s)):
+        for entry in sorted(cache, key=lambda each: (each.is_disposable, each.checked_s)):
             if now_s - entry.used_s > UNUSED_S:
                 cache.drop(entry.key)
             elif not cache.can_refresh(entry):
@@ -195,4 +195,4 @@ async def _try_refresh(refresh: Refresh, entry: Entry) -> None:
 
 def _turn_of(entry: Entry) -> str:
     # Lookups of unknown names take their turns together, so that many addresses gain nothing.
-    return account_at("") if entry.is_spare and is_address(entry.account) else entry.account
+    return account_at("") if entry.is_disposable and is_address(entry.account) else entry.account

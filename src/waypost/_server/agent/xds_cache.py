@@ -154,14 +154,14 @@ class XdsCache:
             revision=int(revision),
             request=XDS_SUBJECT,
             uses_default_token=is_default,
-            is_spare=not any(
+            is_disposable=not any(
                 kind == EDS and _fields_of(body).repeated(2)
                 for (kind, _), body in resources.items()
             ),
             counters=(counter_of(key[1].removeprefix(XDS_SUBJECT).decode()),),
             stamp=stamp,
         )
-        self._lookups.store(entry, lambda each: each.is_spare)
+        self._lookups.store(entry, lambda each: each.is_disposable)
 
 
 def _key_of(owner: bytes, name: str) -> Key:

@@ -55,7 +55,7 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     problem: str = ""
     """The reason why the instance cannot be copied to any registry, or "" if it can be copied."""
     is_spare: bool = False
-    """Whether other instances precede this healthy one in Waypost's order of preference.
+    """Whether the instance is a spare, or is a suspect instance that other instances precede.
 
     Its copies are critical. ``health`` is unaffected, or the sync that wrote this entry would never
     stop correcting it.

@@ -47,7 +47,7 @@ def test_tokens_and_subjects_of_one_tenant_share_its_space(monkeypatch: pytest.M
     assert len(stored.owned_by(b"modest")) == 3
 
 
-@pytest.mark.parametrize("flood", [{"is_spare": True}, {"is_minor": True}, {"owner": b"http"}])
+@pytest.mark.parametrize("flood", [{"is_disposable": True}, {"is_minor": True}, {"owner": b"http"}])
 @pytest.mark.parametrize("addresses", [1, 100])
 def test_clients_without_a_token_cannot_displace_dns_answers(
     monkeypatch: pytest.MonkeyPatch, flood: dict[str, Any], addresses: int
@@ -69,7 +69,9 @@ def test_unknown_names_do_not_displace_the_largest_tenant(monkeypatch: pytest.Mo
     for name in names:
         stored.put(entry(cache.DNS_OWNER, name, account="web"))
     for number in range(100):
-        stored.put(entry(cache.DNS_OWNER, b"%d" % number, account=account_at("::1"), is_spare=True))
+        stored.put(
+            entry(cache.DNS_OWNER, b"%d" % number, account=account_at("::1"), is_disposable=True)
+        )
 
     assert [each.subject for each in stored][:7] == names
 

@@ -56,7 +56,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     zone: str
     site: str = ""
     version: str = ""
-    is_spare: bool = False
+    is_reserve: bool = False
     """Whether the endpoint is unhealthy only because it is suspect, and others precede it."""
     uses_tls: bool = False
 
@@ -155,10 +155,10 @@ def endpoints_of(
         yield
         health, record = by_address.pop(address)
         zone, version = record.instance.zone, record.instance.version
-        is_spare = health != HEALTHY and is_resolvable(record)
+        is_reserve = health != HEALTHY and is_resolvable(record)
         uses_tls = declares_tls(record.instance)
         endpoints.append(
-            XdsEndpoint(*address, weight, health, zone, record.site, version, is_spare, uses_tls)
+            XdsEndpoint(*address, weight, health, zone, record.site, version, is_reserve, uses_tls)
         )
     return endpoints
 

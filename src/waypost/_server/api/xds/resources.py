@@ -208,16 +208,16 @@ def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps
     if rule is None or not rule.allows_pinning:
         return Assignments(whole, replicated=frozenset(replicated))
     by_version: dict[str, list[XdsEndpoint]] = {}
-    spares: dict[str, list[XdsEndpoint]] = {}
+    reserves: dict[str, list[XdsEndpoint]] = {}
     for endpoint in endpoints:
         if endpoint.version not in ("", _UNAVAILABLE):
             if endpoint.health == HEALTHY:
                 by_version.setdefault(endpoint.version, []).append(endpoint)
-            elif endpoint.is_spare:
+            elif endpoint.is_reserve:
                 trusted = msgspec.structs.replace(endpoint, health=HEALTHY)
-                spares.setdefault(endpoint.version, []).append(trusted)
+                reserves.setdefault(endpoint.version, []).append(trusted)
         yield
-    by_version = spares | by_version
+    by_version = reserves | by_version
     pinned: dict[str, tuple[bytes, ...]] = {}
     listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
     for version in sorted(listed_first[:PINNED_MAX]):
