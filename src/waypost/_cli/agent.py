@@ -111,9 +111,9 @@ def _networks(text: str) -> tuple[Network, ...]:
 def agent(server: str, verbose: int, **options: Any) -> int:
     """Run an agent, for software that expects a Consul agent on every machine.
 
-    The agent serves the Consul API and DNS, runs this machine's health checks, and reports that
-    the machine is alive. If the output is not a terminal, the agent prints one line of JSON when
-    it is ready. Stopping the agent does not remove its machine, but 'waypost leave' does.
+    The agent serves the Consul API, DNS and xDS, runs this machine's health checks, and reports
+    that the machine is alive. If the output is not a terminal, the agent prints one line of JSON
+    when it is ready. Stopping the agent does not remove its machine, but 'waypost leave' does.
 
     \b
         waypost allow web-1 --agent web-1     (as an admin)
