@@ -125,6 +125,14 @@ class XdsProxy:
             client_info.leave()
 
 
+def _has_left(error: BaseException) -> bool:
+    """Return True if an exception from a relay shows that its client has disconnected."""
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        return group.subgroup(grpc.aio.InternalError) is not None
+    return isinstance(error, asyncio.CancelledError)
+
+
 class _Relay:
     """One stream of a client."""
 
@@ -181,8 +189,8 @@ class _Relay:
             if refusal is None:
                 try:
                     return await self._relay(tunnel)
-                except* (asyncio.CancelledError, grpc.aio.InternalError):
-                    if not stopping.is_set():  # Otherwise, the client is cut off.
+                except BaseException as error:  # "except*" would wrap a cancellation in a group.
+                    if _has_left(error) and not stopping.is_set():  # Otherwise, it is cut off.
                         await tunnel.leave()
                     raise
         self._cache.honor_refusal(self._token, refusal)

@@ -137,6 +137,16 @@ async def test_stream_uses_its_own_token_or_the_default(
     await wait_until(lambda: not tunnels_of(server), "the node has ended the streams")
 
 
+async def test_client_that_leaves_causes_no_traceback(
+    server: LocalServer, agent: RunningAgent, caplog: pytest.LogCaptureFixture
+) -> None:
+    await resolve(agent, "web")
+    await wait_until(lambda: not tunnels_of(server), "the node has ended the stream")
+    await resolve(agent, "web")  # By now, the agent's first handler has ended too.
+
+    assert [record.getMessage() for record in caplog.records if record.exc_info] == []
+
+
 @pytest.mark.parametrize("header", ["x-forwarded-for", "x-forwarded-proto", "waypost-probe"])
 async def test_relayed_stream_gets_neither_the_default_token_nor_local_grants(
     server: LocalServer, agent: RunningAgent, header: str
