@@ -153,7 +153,8 @@ class _Reporter:
             self._warn(
                 "unknown",
                 f"The attempts on {addresses[0]} count for no instance of {service!r}. Unless the "
-                "instance was just replaced, make the gateway use the registered host and port.",
+                "instance was just replaced or is at another site, make the gateway use the "
+                "registered host and port.",
             )
 
     def _warn(self, problem: str, message: str) -> bool:
