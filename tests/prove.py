@@ -67,7 +67,7 @@ LONG_STAGES_FROM_MINUTES = 20
 SEEDS_PER_S = 10
 """The approximate simulation rate, used to convert a time budget into a number of seeds."""
 PAIRS_PER_HOUR = 40
-"""The pairs of faults for each engine of the whole deployment. They take about ten minutes."""
+"""The pairs of faults for each engine of the whole deployment. They take about 15 minutes."""
 DEPLOYMENTS = 3
 """The number of concurrent deployments, which leaves two cores idle enough for their timeouts."""
 

@@ -12,9 +12,12 @@ from typing import Final, Literal, NamedTuple, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-Client = Literal["get", "post", "consul", "dns", "control"]
+Client = Literal["get", "post", "consul", "dns", "grpc", "traefik", "control"]
 PYTHON_CLIENTS: Final[tuple[Client, ...]] = ("get", "post")
 AGENT_CLIENTS: Final[tuple[Client, ...]] = ("consul", "dns")
+FOLLOWERS: Final[tuple[Client, ...]] = ("grpc", "traefik")
+"""The clients that keep the agent's last response, so that they survive its restart."""
+CONSUMERS: Final = (*PYTHON_CLIENTS, *AGENT_CLIENTS, *FOLLOWERS)
 SERVICES: Final = ("orders", "web", "billing")
 """A service of Python providers, one that is registered through agents, and one at another site."""
 STABLE: Final = "1"
@@ -25,6 +28,8 @@ INTERVAL_S: Final = 1 / 3
 """The time between two calls of a client to a service. More calls would need too much CPU time."""
 TIMEOUT_S: Final = 3.0
 """The timeout of every request. It is generous, because the machine may be busy."""
+SLOW_S: Final = 2 * TIMEOUT_S
+"""A call that takes longer has failed, even if it gets a response. It has time for one retry."""
 REFUSED: Final = "ConnectionRefusedError"
 UNFINISHED: Final = "no result"
 _NEVER: Final = 1e18

@@ -13,6 +13,7 @@ import msgspec
 
 from tests.support.namespaces import start_in_namespace
 from tests.system.deployment.faults import FAULTS, faults_for, random_pairs
+from tests.system.deployment.gateway import install_traefik
 from tests.system.deployment.job import Job
 from tests.system.deployment.scenario import Result, name_of
 
@@ -28,6 +29,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         tempfile.mkdtemp(prefix=f"deployment-{options.engine}-", dir=options.logs)
     ).resolve()
     print(f"Seed {options.seed}, engine {options.engine}, logs in {logs}", flush=True)
+    if not options.quick:
+        install_traefik()
     results = _run(_plan(options, logs), logs)
     report = _report(results)
     print(report)
@@ -42,6 +45,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("scenarios", nargs="*", metavar="FAULT[+FAULT]", help="the faults of one scenario")
     add("--engine", choices=("raft", "etcd"), default="raft")
+    add("--quick", action="store_true", help="omit Traefik, and check neither reports nor logs")
     add("--singles", action="store_true", help="run every fault alone")
     add("--pairs", type=int, default=0, metavar="N", help="run N random pairs of faults")
     add("--soak", type=float, default=0, metavar="MINUTES", help="check one deployment for leaks")
@@ -58,17 +62,26 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("Pass either --soak, or any of --singles, --pairs and FAULT.")
     if shutil.which("nft") is None:
         parser.error("Cannot find nft. Install nftables.")
+    if not (options.quick or shutil.which("traefik") or shutil.which("micromamba")):
+        parser.error("Cannot find traefik. Install it or micromamba, or pass --quick.")
     return options
 
 
 def _plan(options: argparse.Namespace, logs: Path) -> list[Job]:
     if options.soak:
-        return [Job(options.engine, str(logs / "soak"), [], options.soak, options.seed)]
+        return [
+            Job(options.engine, str(logs / "soak"), options.quick, [], options.soak, options.seed)
+        ]
     faults = faults_for(options.engine)
     scenarios = [*options.scenarios, *(each.name for each in faults if options.singles)]
     scenarios += map(name_of, random_pairs(faults, random.Random(options.seed))[: options.pairs])
     return [
-        Job(options.engine, str(logs / f"job-{index + 1}"), scenarios[index :: options.jobs])
+        Job(
+            options.engine,
+            str(logs / f"job-{index + 1}"),
+            options.quick,
+            scenarios[index :: options.jobs],
+        )
         for index in range(min(options.jobs, len(scenarios)))
     ]
 

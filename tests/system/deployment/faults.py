@@ -18,12 +18,14 @@ from tests.system.deployment.deployment import (
     CLIENTS,
     NODES,
     STABLE_ORDERS,
+    TOKEN_LIFETIME_S,
     WEB,
     Deployment,
     Engine,
 )
 from tests.system.deployment.firewall import DROP, LOSE_SOME, RESET, filtered
 from tests.system.deployment.hosts import poll, wait_for
+from tests.system.deployment.plain_consumers import call_by_gateway
 from tests.system.deployment.registries import EtcdRegistry
 from tests.system.deployment.verdict import REVEAL_S, Downtime
 
@@ -37,6 +39,8 @@ _ISSUER_OUTAGE_S: Final = 35.0
 """Nodes accept the last JWT for 13 s, its token lasts 9 s, and a lease lasts 6 s more."""
 _NODE_START_S: Final = 10.0
 """How long a restart waits for a node, which another fault may keep from getting ready."""
+_GATEWAY_START_S: Final = 8.0
+"""Enough for Traefik's start on a busy machine, but shorter than the rest of another fault."""
 _CLOCK_STEP_S: Final = 3_600
 """Far longer than any token, JWT or lease."""
 
@@ -55,6 +59,7 @@ class Fault(NamedTuple):
 
 
 FAULTS: Final[dict[str, Fault]] = {}
+_token_numbers = itertools.count()
 
 
 def fault(
@@ -239,6 +244,18 @@ def issuer_down(d: Deployment) -> Steps:
     d.issuer.is_up = True
 
 
+def _issue_short_token(d: Deployment) -> None:
+    name = f"apps-{next(_token_numbers)}"
+    d.set_default_token(d.near.allow(name, "--resolve", "*", "--expires", f"{TOKEN_LIFETIME_S}s"))
+
+
+@fault(prepare=_issue_short_token)
+def default_token_expired(d: Deployment) -> Steps:
+    """Give the consumers' agent a new default token, and let it expire."""
+    yield
+    d.set_default_token(d.default_token)
+
+
 def _change_rules(d: Deployment) -> None:
     d.put_trust_rules("--keys", "{name}/")
     d.put_trust_rules()
@@ -318,6 +335,7 @@ def faulty_canary(d: Deployment) -> Steps:
 def _roll_back(d: Deployment) -> None:
     d.abort_rollout()
     d.wait_for_canary(is_listed=False)
+    d.wait_until_canary_is_unused()
     d.expected.canary_shares["orders"] = 0.0
 
 
@@ -335,7 +353,25 @@ def consumer_restart(d: Deployment) -> Steps:
     began = time.monotonic()
     d.consumer.restart(is_crash=True)
     first_call = float(d.consumer.process.read_line())
-    d.expected.downtimes.append(Downtime(PYTHON_CLIENTS, began, first_call))
+    d.expected.downtimes.append(Downtime((*PYTHON_CLIENTS, "grpc"), began, first_call))
+    yield
+
+
+@fault(_AFTER_RESTART_S, resets_memory=True)
+def gateway_restart(d: Deployment) -> Steps:
+    """Crash Traefik and its reporter. Traefik has no routes until the agent has responded."""
+
+    def has_routes() -> bool:
+        with d.network.inside("shop"), contextlib.suppress(OSError):
+            return call_by_gateway("billing")[0] != 404
+        return False
+
+    if d.gateway:
+        began = time.monotonic()
+        for program in d.gateway:
+            program.restart(is_crash=True)
+        poll(has_routes, _GATEWAY_START_S)
+        d.expected.downtimes.append(Downtime(("traefik",), began, time.monotonic()))
     yield
 
 

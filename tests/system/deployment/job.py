@@ -24,6 +24,7 @@ class Job(msgspec.Struct, frozen=True):
     engine: Engine
     logs: str
     """The path of each deployment's directory, without its number."""
+    is_quick: bool
     scenarios: list[str] = []
     soak_minutes: float = 0.0
     seed: int = 0
@@ -35,7 +36,7 @@ def _run_scenarios(job: Job, network: Network) -> Iterator[Result]:
     while waiting:
         directory = Path(f"{job.logs}.{next(numbers)}")
         try:
-            with Deployment(network, directory, job.engine) as d:
+            with Deployment(network, directory, job.engine, is_quick=job.is_quick) as d:
                 while waiting:
                     result = run_scenario(d, [FAULTS[name] for name in waiting[0].split("+")])
                     waiting.popleft()
@@ -48,7 +49,7 @@ def _run_scenarios(job: Job, network: Network) -> Iterator[Result]:
 
 
 def _run_soak(job: Job, network: Network) -> Iterator[Result]:
-    with Deployment(network, Path(job.logs), job.engine) as d:
+    with Deployment(network, Path(job.logs), job.engine, is_quick=job.is_quick) as d:
         for result in soak(d, job.soak_minutes, random.Random(job.seed)):
             yield _noted(d, result)
 

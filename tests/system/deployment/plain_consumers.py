@@ -1,12 +1,14 @@
-"""The consumers without Waypost's library: Consul and DNS behind an agent, and the control.
+"""The consumers without Waypost's library: Consul, DNS, a gateway's users and the control.
 
 Usage: ``plain_consumers CALL_LOG SERVICE=HOST...``, where the pairs are the control's fixed list.
+The gateway is called if ``$HAS_GATEWAY`` is not empty.
 The Consul and DNS consumers look up the service for every call, and neither cache nor retry.
 """
 
 import contextlib
 import http.client
 import json
+import os
 import random
 import socket
 import sys
@@ -19,6 +21,7 @@ from dnslib import QTYPE, RCODE, DNSRecord
 from tests.system.deployment.calls import SERVICE_PORT, SERVICES, TIMEOUT_S, Target, call_forever
 
 HTTP_PORT: Final = 8500
+GATEWAY_PORT: Final = 8080
 _DNS_PORT: Final = 8600
 
 
@@ -80,9 +83,17 @@ def _call_by_dns(service: str) -> tuple[int, str]:
     return _call(dns_addresses(service)[0])
 
 
+def call_by_gateway(service: str) -> tuple[int, str]:
+    """Call a service through the local gateway. Return the status, and the version or ""."""
+    status, body = request("127.0.0.1", GATEWAY_PORT, f"/{service}")
+    return status, body if body.isdigit() else ""
+
+
 def main(call_log: str, *fixed_list: str) -> None:
     targets = [Target("consul", name, partial(_call_by_consul, name)) for name in SERVICES]
     targets += [Target("dns", name, partial(_call_by_dns, name)) for name in SERVICES]
+    if os.environ["HAS_GATEWAY"]:
+        targets += [Target("traefik", name, partial(call_by_gateway, name)) for name in SERVICES]
     for service, host in (pair.split("=") for pair in fixed_list):
         targets.append(Target("control", service, partial(_call, host), host))
     call_forever(targets, Path(call_log))

@@ -23,6 +23,7 @@ class Program:
         self.name = name
         self.starts = 0
         self._command, self._env, self._log = command, env, log
+        self._taken_bytes = 0
 
     @property
     def is_running(self) -> bool:
@@ -34,6 +35,14 @@ class Program:
             command = [*self._command, *options]
             self.process = Process(command, env=self._env, log=self._log, cwd=ROOT)
             self.starts += 1
+
+    def take_log(self) -> str:
+        """Return the output since the previous call."""
+        with self._log.open("rb") as log:
+            log.seek(self._taken_bytes)
+            output = log.read()
+        self._taken_bytes += len(output)
+        return output.decode(errors="replace")
 
     def kill(self) -> None:
         if self.is_running:

@@ -58,14 +58,13 @@ class RaftRegistry:
 
     def api(self, path: str, method: str = "GET", body: object = None, *, node: str = "") -> Any:
         """Send an admin's request to a node. Return the decoded response, or None if it failed."""
-        with (
-            self._hosts.network.inside(node or self._first),
-            contextlib.suppress(OSError, http.client.HTTPException),
-        ):
-            path = f"/api/v1/{path}"
-            status, text = request("127.0.0.1", HTTP_PORT, path, method, body, self._token)
-            return json.loads(text) if status < 300 else None
-        return None
+        return json.loads(
+            self._send(node or self._first, f"/api/v1/{path}", method, body) or "null"
+        )
+
+    def metrics(self, node: str) -> str:
+        """Return a node's Prometheus metrics, or "" if the request failed."""
+        return self._send(node, "/metrics")
 
     def put(self, path: str, body: object) -> None:
         """Repeat a PUT request until it succeeds."""
@@ -87,6 +86,15 @@ class RaftRegistry:
         wait_for(lambda: self._hosts.is_ready(self._first), "the restored node is ready")
         for node in self.nodes.values():
             node.start()
+
+    def _send(self, node: str, path: str, method: str = "GET", body: object = None) -> str:
+        with (
+            self._hosts.network.inside(node),
+            contextlib.suppress(OSError, http.client.HTTPException),
+        ):
+            status, text = request("127.0.0.1", HTTP_PORT, path, method, body, self._token)
+            return text if status < 300 else ""
+        return ""
 
     def _storage(self, name: str, names: Sequence[str]) -> list[str | Path]:
         """Return the options that select a node's engine."""

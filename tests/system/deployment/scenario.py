@@ -68,6 +68,7 @@ def run_scenario(d: Deployment, faults: Sequence[Fault]) -> Result:
         note(d, "repairing")
     defect = d.wait_until_healed(_HEAL_S)
     heal_s = None if defect else time.monotonic() - repair_at
+    reports = None if defect or d.is_quick else d.expect_reports()
     time.sleep(_AFTER_S)
     ended = time.monotonic()
 
@@ -81,6 +82,10 @@ def run_scenario(d: Deployment, faults: Sequence[Fault]) -> Result:
     findings = judge(calls, began, ended, d.expected)
     if defect:
         findings.append(f"The deployment did not heal in {_HEAL_S:g} s: {defect}.")
+    if reports and not poll(lambda: not reports.missing(), _HEAL_S):
+        findings.append(f"No report arrived in {_HEAL_S:g} s from {', '.join(reports.missing())}.")
+    if not d.is_quick:
+        findings += (f"{name} has logged a traceback." for name in d.take_tracebacks())
     judged = [call for call in calls if call.client != "control" and began <= call.began < ended]
     return Result(
         name_of(faults),

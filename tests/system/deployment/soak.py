@@ -45,7 +45,7 @@ def soak(d: Deployment, minutes: float, rng: random.Random) -> Iterator[Result]:
 def _measured(d: Deployment) -> list[Program]:
     nodes = *d.near.nodes.values(), *d.far.nodes.values()
     providers = (d.providers[name] for name in ("orders-2", "canary", "billing-1"))
-    return [*nodes, *d.agents.values(), *providers, d.consumer]
+    return [*nodes, *d.agents.values(), *providers, d.consumer, *d.gateway[1:]]
 
 
 def _sample(d: Deployment) -> Sample:

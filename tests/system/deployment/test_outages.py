@@ -20,4 +20,4 @@ pytestmark = [
 def test_consumers_are_no_worse_off_than_the_control(
     engine: str, faults: str, tmp_path: Path
 ) -> None:
-    assert main(["--engine", engine, "--logs", str(tmp_path), faults]) == 0
+    assert main(["--engine", engine, "--quick", "--logs", str(tmp_path), faults]) == 0

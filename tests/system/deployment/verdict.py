@@ -19,11 +19,12 @@ from msgspec.structs import replace
 from tests.system.deployment.calls import (
     AGENT_CLIENTS,
     CANARY,
+    CONSUMERS,
     INTERVAL_S,
     PYTHON_CLIENTS,
     REFUSED,
     SERVICES,
-    TIMEOUT_S,
+    SLOW_S,
     Call,
     Client,
 )
@@ -34,8 +35,6 @@ REVEAL_S: Final = 20.0
 """How long a faulty canary may keep its share of the Python calls. A rollback needs two reports."""
 RETESTS_MAX: Final = 4
 """The later failures that are allowed per ``REVEAL_S``. A new ejection takes about three calls."""
-_SLOW_S: Final = 2 * TIMEOUT_S
-"""A call that takes longer has failed, even if it gets a response. It has time for one retry."""
 _CALLS_MIN: Final = 0.5
 """The fraction of the scheduled calls that must be made. A busy machine skips some."""
 _MARGIN_S: Final = 1.5 * INTERVAL_S
@@ -62,6 +61,8 @@ class Expectations:
 
     canary_shares: dict[str, float]
     """The fraction of each service's calls that its canary should get."""
+    clients: tuple[Client, ...] = CONSUMERS
+    """The consumers that the deployment has."""
     is_canary_faulty: bool = False
     is_only_fault: bool = False
     """Whether the scenario has a single fault, so that nothing keeps a rollback from the agents."""
@@ -72,7 +73,7 @@ def judge(calls: Sequence[Call], began: float, ended: float, expected: Expectati
     """Return a sentence for each violation among the calls that began between two times."""
     control = _Control(calls)
     findings: list[str] = []
-    for client in ("control", *PYTHON_CLIENTS, *AGENT_CLIENTS):
+    for client in ("control", *expected.clients):
         downtimes = [each for each in expected.downtimes if client in each.clients]
         own = [
             _with_deadline(call)
@@ -96,9 +97,9 @@ def judge(calls: Sequence[Call], began: float, ended: float, expected: Expectati
 
 def _with_deadline(call: Call) -> Call:
     """Fail a slow call at its deadline, so that later failures of the control do not excuse it."""
-    if call.ended - call.began <= _SLOW_S:
+    if call.ended - call.began <= SLOW_S:
         return call
-    return replace(call, ended=call.began + _SLOW_S, error=call.error or "too slow", version="")
+    return replace(call, ended=call.began + SLOW_S, error=call.error or "too slow", version="")
 
 
 class _Control:
@@ -116,7 +117,7 @@ class _Control:
             return 1.0 if results else 0.0  # A silent control excuses nothing.
         if call.client == "get":  # It is retried after any failure.
             return 0.0
-        if call.client == "post":  # It is retried only if it was certainly not sent.
+        if call.client in ("post", "grpc"):  # It is retried only if it was certainly not sent.
             return 1 - working / (len(results) - results.count({REFUSED}))
         return 1 - working / len(results)
 

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from tests.system.deployment.calls import (
     AGENT_CLIENTS,
+    CONSUMERS,
+    FOLLOWERS,
     INTERVAL_S,
     PYTHON_CLIENTS,
     REFUSED,
@@ -26,7 +28,7 @@ Change = Callable[[Call], Call | None]
 
 def findings(*changes: Change, share: float = 0.25, **expected: object) -> str:
     """Judge a scenario in which all calls succeed at the stable version, except for the changes."""
-    senders = [(client, "") for client in (*PYTHON_CLIENTS, *AGENT_CLIENTS)]
+    senders = [(client, "") for client in CONSUMERS]
     calls = [
         Call(client, service, tick * INTERVAL_S, tick * INTERVAL_S + 0.01, version="1", host=host)
         for tick in range(round(SECONDS / INTERVAL_S))
@@ -61,8 +63,8 @@ def test_faultless_scenario_passes() -> None:
     assert findings() == ""
 
 
-@pytest.mark.parametrize("client", PYTHON_CLIENTS)
-def test_one_failed_python_call_fails_the_scenario(client: Client) -> None:
+@pytest.mark.parametrize("client", [*PYTHON_CLIENTS, *FOLLOWERS])
+def test_one_failed_call_fails_the_scenario(client: Client) -> None:
     assert f"{client}: the control survived 1 failed" in findings(failed(client, 9.9, 10.1))
 
 
@@ -123,11 +125,12 @@ def test_one_hung_instance_excuses_a_post_but_no_get() -> None:
     assert "get: the control survived" in findings(hung, failed("get", 9.9, 10.1))
 
 
-def test_refused_connection_excuses_a_post_only_at_the_crash() -> None:
+@pytest.mark.parametrize("client", ["post", "grpc"])
+def test_refused_connection_excuses_a_call_only_at_the_crash(client: Client) -> None:
     dead = failed("control", 5, 35, REFUSED, at="x")
 
-    assert findings(dead, failed("post", 4.9, 5.1)) == ""
-    assert "post: the control survived" in findings(dead, failed("post", 9.9, 10.1))
+    assert findings(dead, failed(client, 4.9, 5.1)) == ""
+    assert f"{client}: the control survived" in findings(dead, failed(client, 9.9, 10.1))
 
 
 def test_one_dead_instance_excuses_only_its_share_of_the_calls() -> None:
@@ -137,7 +140,7 @@ def test_one_dead_instance_excuses_only_its_share_of_the_calls() -> None:
     assert "dns: the control would fail about 46" in findings(dead, failed("dns", 5, 35))
 
 
-@pytest.mark.parametrize("client", ["get", "dns", "control"])
+@pytest.mark.parametrize("client", ["get", "dns", "traefik", "control"])
 def test_silence_is_no_success(client: Client) -> None:
     def silence(call: Call) -> Call | None:
         return None if call.client == client and call.began > 10 else call
@@ -161,7 +164,7 @@ def test_faulty_canary_may_fail_calls_until_it_is_revealed() -> None:
     assert "the control survived" in findings(failed("post", 1, 2), is_canary_faulty=True)
 
 
-@pytest.mark.parametrize("client", [*PYTHON_CLIENTS, *AGENT_CLIENTS])
+@pytest.mark.parametrize("client", CONSUMERS)
 def test_canary_must_not_get_all_calls_for_ten_seconds(client: Client) -> None:
     takeover = changed(client, 10, 20, version="2")
 
@@ -170,7 +173,7 @@ def test_canary_must_not_get_all_calls_for_ten_seconds(client: Client) -> None:
     assert findings(takeover, failed("control", 10, 20)) == ""
 
 
-@pytest.mark.parametrize("client", ["get", "dns"])
+@pytest.mark.parametrize("client", ["get", "dns", *FOLLOWERS])
 def test_rolled_back_version_must_get_no_call(client: Client) -> None:
     assert "share of 0%" in findings(changed(client, 9.9, 10.1, version="2"), share=0)
 
