@@ -72,7 +72,7 @@ class XdsProxy:
         self.refresh = self._cache.refresh
         self._session, self._tracker, self._clients, self._host = session, tracker, clients, host
         self._servers: list[grpc.aio.Server] = []
-        self._stopping = asyncio.Event()
+        self._is_stopping = False
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port, or raise ``OSError``."""
@@ -83,7 +83,7 @@ class XdsProxy:
         return self._host, port
 
     async def stop(self) -> None:
-        self._stopping.set()
+        self._is_stopping = True
         await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
 
     def _handler_of(self, method: str) -> Handler | None:
@@ -97,7 +97,7 @@ class XdsProxy:
                 # Otherwise the first write sends the headers (see ``api.xds.server``).
                 await context.send_initial_metadata(())
                 relay = _Relay(self._session, self._cache, context, method, admitted)
-                status = await relay.run(self._stopping)
+                status = await relay.run(lambda: self._is_stopping)
         except* WaypostError as errors:
             code, details = status_of(errors.exceptions[0])
             status = Status(code.name, details)
@@ -156,12 +156,16 @@ class _Relay:
         token = self._request.token or self._session.default_token()
         return "" if token == NO_TOKEN else token
 
-    async def run(self, stopping: asyncio.Event) -> Status:
-        """Relay the stream, and return the status with which it ends."""
+    async def run(self, is_cut_off: Callable[[], bool]) -> Status:
+        """Relay the stream, and return the status with which it ends.
+
+        ``is_cut_off`` tests whether the stream is ending against the client's will. The node must
+        then not hear that the client has left, or a drain would not wait for it.
+        """
         session, began_s = self._session, time.monotonic()
         while True:
             try:
-                return await self._attempt(stopping)
+                return await self._attempt(is_cut_off)
             except NotSent:
                 may_hold = forwarding.may_hold(session, began_s)
                 is_late = not may_hold or time.monotonic() - began_s >= lookups.STALE_AFTER_S
@@ -176,7 +180,7 @@ class _Relay:
             await session.wait_for_change(forwarding.RETRY_S if may_hold else POLL_S)
             await pause(Priority.INPUT)  # A failover wakes all streams together.
 
-    async def _attempt(self, stopping: asyncio.Event) -> Status:
+    async def _attempt(self, is_cut_off: Callable[[], bool]) -> Status:
         if self._session.tunnels is None:
             raise NotSent(self._session.problem)
         self._token = self._current_token()
@@ -188,9 +192,9 @@ class _Relay:
                 raise NotSent(error.message) from None
             if refusal is None:
                 try:
-                    return await self._relay(tunnel)
+                    return await self._relay(tunnel, is_cut_off)
                 except BaseException as error:  # "except*" would wrap a cancellation in a group.
-                    if _has_left(error) and not stopping.is_set():  # Otherwise, it is cut off.
+                    if _has_left(error) and not is_cut_off():
                         await tunnel.leave()
                     raise
         self._cache.honor_refusal(self._token, refusal)
@@ -256,10 +260,11 @@ class _Relay:
 
     # With a node
 
-    async def _relay(self, tunnel: Tunnel) -> Status:
+    async def _relay(self, tunnel: Tunnel, is_cut_off: Callable[[], bool]) -> Status:
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(each(tunnel)) for each in (self._send, self._keep_alive)]
+                sending = self._send(tunnel, is_cut_off), self._keep_alive(tunnel)
+                tasks = list(map(group.create_task, sending))
                 status = await self._receive(tunnel)
                 for task in tasks:
                     task.cancel()
@@ -268,13 +273,14 @@ class _Relay:
         self._cache.honor_refusal(self._token, status)
         return status
 
-    async def _send(self, tunnel: Tunnel) -> None:
+    async def _send(self, tunnel: Tunnel, is_cut_off: Callable[[], bool]) -> None:
         # If the connection is lost, ``_receive`` may still find the node's status.
         with contextlib.suppress(Unavailable):
             while (data := await self._read()) is not None:
                 await tunnel.write(frames.MESSAGE, data)
                 del data  # An idle stream must not hold its last request.
-            await tunnel.write(frames.HALF_CLOSE)
+            if not is_cut_off():  # gRPC also ends the requests of a stream that it cancels.
+                await tunnel.write(frames.HALF_CLOSE)
 
     async def _keep_alive(self, tunnel: Tunnel) -> None:
         while True:

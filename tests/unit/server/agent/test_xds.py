@@ -293,3 +293,26 @@ async def test_node_ends_the_stream_of_a_silent_agent(
 
         assert (await client.status()).startswith("UNAVAILABLE")
     await wait_until(lambda: not tunnels_of(server), "the node has ended the stream")
+
+
+async def cut_off_clients(server: LocalServer) -> int:
+    """Return the number of clients that a drain waits for, once their streams have ended."""
+    await wait_until(lambda: not tunnels_of(server), "the node has ended the streams")
+    return await server.registry.xds_clients.wait_for("web", 0)
+
+
+async def test_client_that_exits_delays_no_drain(server: LocalServer, agent: RunningAgent) -> None:
+    await resolve(agent, "web")
+
+    assert await cut_off_clients(server) == 0
+
+
+async def test_drain_waits_for_the_client_of_an_agent_that_was_stopped(
+    server: LocalServer, agent: RunningAgent
+) -> None:
+    async with client_of(agent) as client:
+        await client.resolve("web")
+        assert agent.agent._xds is not None
+        await agent.agent._xds.stop()
+
+        assert await cut_off_clients(server) == 1
