@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.consul.blocking import WEB, begin
+from tests.unit.server.api.tokens import enforce, token_for
+from waypost._protocol.identities import Grants
 
 
 async def split(server: LocalServer) -> None:
@@ -144,3 +146,11 @@ async def test_copying_a_listed_service_keeps_its_own_weights(server: LocalServe
     assert await weights(server) == {"a": 7, "b": 9, "c": 3, "d": 5}
     assert (await weights(server, kind="Warning"))["a"] == 2
     assert "waypost-split-weight" not in (await server.request(WEB)).text
+
+
+async def test_failing_checks_omit_the_spares_of_a_hidden_service(server: LocalServer) -> None:
+    await split(server)
+    await enforce(server, {"bob": Grants(resolve=("other",))})
+
+    headers = {"x-consul-token": token_for("bob")}
+    assert (await server.request("/v1/health/state/critical", headers=headers)).json() == []

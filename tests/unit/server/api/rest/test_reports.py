@@ -86,3 +86,11 @@ async def test_malformed_attempt_rejects_the_report(
     await post(server, attempt(OLD, 200), wrong, status=400)
 
     assert not recorded
+
+
+async def test_partial_report_stays_partial(
+    server: LocalServer, recorded: list[TrafficReport]
+) -> None:
+    await post(server, attempt(OLD, 200), is_partial=True)
+
+    assert [each.is_partial for each in recorded] == [True]

@@ -229,6 +229,16 @@ async def test_client_that_has_lost_two_streams_resumes_both(server: LocalServer
     assert await drain(server, LONG_MS) == (0, 0)
 
 
+async def test_client_cannot_resume_the_stream_of_another_identity(server: LocalServer) -> None:
+    table = server.registry.xds_clients
+    table.put("first", "shop", "frontend", ["web"])
+    table.end("first", is_cut_off=True)
+    table.put("forged", "other", "frontend", ["own"], is_resumed=True)
+    await wait_until(lambda: not table._is_seeking, "the node has sought a predecessor")
+
+    assert await drain(server) == (1, 1)
+
+
 async def test_restarted_node_remembers_its_clients(tmp_path: Path) -> None:
     async with Cluster(tmp_path, "a") as cluster:
         cluster.server_options["a"] = {"xds_port": 0}

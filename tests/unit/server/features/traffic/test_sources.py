@@ -206,6 +206,16 @@ async def test_errors_that_only_providers_report_make_a_service_failing(
     assert await failing_after(counts(500)) == {}
 
 
+async def test_calls_in_a_provider_report_are_ignored() -> None:
+    harness = TrafficHarness()
+    await harness.wait(5)
+    calls = {"orders": CallCounts(0, 900, 900)}
+    harness.traffic.report("orders", TrafficReport("", 5_000, {}, calls, "provider"))
+    at_once(harness.traffic.judge_calls(lambda _: True))
+
+    assert not harness.traffic.call_health.failing
+
+
 async def test_invented_names_leave_room_for_those_of_another_tenant() -> None:
     harness = TrafficHarness()
     await harness.wait(5)
@@ -284,6 +294,13 @@ def test_completed_rollout_says_that_it_has_not_compared_the_latency() -> None:
 def test_providers_roll_back_although_the_reporting_consumer_sees_no_fault() -> None:
     run = run_with(FAILING, ["provider"])
     run = Run(run.rng, [*run.consumers, ("shop", fixed(quick(100), quick(1_000)))])
+
+    assert run.until(60).rollout.state == "rolled_back"
+
+
+def test_overruling_an_identity_does_not_silence_it_as_a_provider() -> None:
+    run = run_with(FAILING, ["provider"])
+    run.write(replace(run.rule, rollout=replace(run.rollout, overruled=(OLD, NEW))))
 
     assert run.until(60).rollout.state == "rolled_back"
 
