@@ -31,6 +31,13 @@ _Row = tuple[ServiceName, InstanceId, str, bool]
 _Key = tuple[ServiceName, InstanceId, str, bool, str, int]
 
 
+def bucket_for(status: str, latency_ns: int | None) -> int:
+    """Return the latency bucket of an attempt that has ended, or the value that replaces it."""
+    if status in FAILURES:
+        return FAILED
+    return UNTIMED if latency_ns is None else bucket_of(latency_ns)
+
+
 class Tally:
     """The attempts and calls since the last report."""
 
@@ -52,16 +59,13 @@ class Tally:
         is_pinned: bool = False,
     ) -> None:
         """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
-        if status in FAILURES:
-            bucket = FAILED
-        else:
-            bucket = UNTIMED if latency_ns is None else bucket_of(latency_ns)
+        bucket = bucket_for(status, latency_ns)
         self.attempts[service, instance_id, version, is_pinned, status, bucket] += count
 
     def take_reports(
         self, source: TrafficSource, consumer: str, period_ms: int
     ) -> list[TrafficReport]:
-        """Return reports of an allowed size for everything that was counted, and start anew."""
+        """Return the counts as reports of an allowed size, and reset them."""
         rows, calls = list(self._take_rows().items()), list(self._take_calls().items())
         reports: list[TrafficReport] = []
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):

@@ -20,7 +20,7 @@ from typing import Final, Literal
 
 from waypost._client.traffic import TrafficReporter
 from waypost._protocol.statuses import CANCELED, FAILURES
-from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED
+from waypost._protocol.tally import OVERDUE, bucket_for
 from waypost._protocol.traffic import bucket_of
 from waypost.integrations._inbound.request_kinds import RequestKind
 from waypost.model import LoadReport
@@ -28,7 +28,7 @@ from waypost.model import LoadReport
 NOTICEABLE_NS: Final = 10_000_000
 """The latency above which a hook checks whether the caller is still connected.
 
-Nobody gives up on a faster request, and the check would be a large part of its cost.
+No caller gives up on a faster request, and the check would be a large part of its cost.
 """
 BATCH_SIZE: Final = 256
 """The number of latencies that are sorted into buckets together, which takes about 50 µs.
@@ -103,7 +103,7 @@ class MeasuredRequest:
 
     Attributes:
         has_response: Whether ``respond`` has been called.
-        phase: How the request counts as load. "unweighed" is an open request that is no load.
+        phase: How the request counts as load. "unweighed" is an open request that adds no load.
     """
 
     __slots__ = (
@@ -187,8 +187,7 @@ class MeasuredRequest:
                 meter.count_successes()
             return
         self._traffic.unanswered.discard(self)
-        bucket = UNTIMED if latency_ns is None else bucket_of(latency_ns)
-        meter.count(self._kind, status, FAILED if status in FAILURES else bucket)
+        meter.count(self._kind, status, bucket_for(status, latency_ns))
 
     def count_overdue(self) -> None:
         """Count the request as overdue for the next traffic report."""

@@ -24,15 +24,14 @@ from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.shared import Version
-from waypost._server.registry.reads.split_weights import fractions_of
+from waypost._server.registry.reads.split_weights import EXACT_TOTAL, fractions_of
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
 from waypost.errors import Invalid
 from waypost.model import Instance, Record, ServiceName, validate_service
 
-_TOTAL_WEIGHT: Final = 10**9
-"""The sum of a service's weights, which keeps a small share of many instances exact."""
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_./-]*")
+"""The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider."""
 
 
 async def traefik_configuration(call: Call) -> Response:
@@ -89,7 +88,7 @@ async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str
     weights: dict[str, int] = {}
     async for (url, *_), fraction in cooperatively(zip(usable, fractions, strict=True)):
         if fraction:
-            weights[url] = weights.get(url, 0) + max(1, round(fraction * _TOTAL_WEIGHT))
+            weights[url] = weights.get(url, 0) + max(1, round(fraction * EXACT_TOTAL))
     return weights
 
 

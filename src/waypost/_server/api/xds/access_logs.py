@@ -26,8 +26,8 @@ from waypost._protocol.statuses import (
     UNKNOWN,
     status_of_http,
 )
-from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED
-from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport, bucket_of
+from waypost._protocol.tally import FAILED, OVERDUE, bucket_for
+from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.api.xds.messages import client_of, parse
 from waypost._server.api.xds.names import ROUTE_PREFIX, service_of, version_of
 from waypost._server.api.xds.report_reader import (
@@ -64,7 +64,7 @@ _CAUSES: Final = {
 """The cause that each response flag stands for. The first flag that is set applies."""
 _GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
 _HEADERS_MAX: Final = 16
-"""The number of logged headers, and of trailers, in which the gRPC status is searched for."""
+"""How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 OVERDUE_MAX: Final = 256
 """The number of overdue attempts that a stream remembers. Further ones count in every period."""
 _LOOKUP_COST: Final = 4
@@ -121,7 +121,7 @@ class AccessLogs(ReportReader):
         yield cost
 
     def _find(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
-        """Return None for a cluster that is no service. The id is "" for an unknown address."""
+        """Return None if the cluster is not a service. The id is "" for an unknown address."""
         service = _service_of(cluster)
         steps = self._addresses_of(service) if service else None
         if steps is None or not (addresses := (yield from steps)):
@@ -135,11 +135,10 @@ class AccessLogs(ReportReader):
         cause = _cause_of(common)
         if cause in (_NO_INSTANCE, _REFUSED):
             return
-        status, bucket = cause or _status_of(response), FAILED
-        if status not in FAILURES:
-            # As in the Python client, the latency ends with the headers.
-            latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
-            bucket = bucket_of(latency_ns) if latency_ns > 0 else UNTIMED
+        status = cause or _status_of(response)
+        # As in the Python client, the latency ends with the headers.
+        latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
+        bucket = bucket_for(status, latency_ns if latency_ns > 0 else None)
         is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
         if status == CANCELED or is_open_ended:
             self._abandoned[target, status, bucket] += 1

@@ -28,7 +28,7 @@ from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
-from waypost._server.registry.reads.split_weights import fractions_of
+from waypost._server.registry.reads.split_weights import EXACT_TOTAL, fractions_of
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record, is_resolvable
 
@@ -39,8 +39,6 @@ _WEIGHTS_SUM_MAX: Final = 2**32 - 1
 """The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
 _FRACTION: Final = 1000
 """The factor that converts fractional weights to integers, preserving three decimal places."""
-_SPLIT_TOTAL: Final = 10**9
-"""The sum of the weights under a split, which keeps a small share of many instances exact."""
 
 _Group = tuple[str, str, int, str]
 """A site, a zone, a weight and a version."""
@@ -111,7 +109,7 @@ def split_localities(
         if fraction:
             # The name must not depend on the share, or each step would replace the locality.
             place = each.site, each.zone, sub_zone_of(each.version, each.weight)
-            weight = max(1, round(fraction * _SPLIT_TOTAL))
+            weight = max(1, round(fraction * EXACT_TOTAL))
             groups.setdefault(place, []).append(msgspec.structs.replace(each, weight=weight))
         yield
     localities: list[Locality] = []

@@ -19,6 +19,8 @@ HEAVIEST: Final = 255
 HAProxy rejects a weight above 256 in a generated configuration, and reduces SRV weights to 256
 levels.
 """
+EXACT_TOTAL: Final = 10**9
+"""The sum of the weights for clients that accept large ones, which keeps a small share exact."""
 
 Candidate = tuple[str, float]
 """An instance's version and its own weight, which is 0 if the instance must not receive calls."""
