@@ -1,8 +1,8 @@
 """The ``waypost xds-bootstrap`` command, which prints the xDS bootstrap file for a gRPC client.
 
-A client fails over between the addresses of one target. It uses a further entry of the server list
+A client fails over between the addresses of one target. It uses the next entry of the server list
 only while it has no resources. Only Python and Node accept a target that lists addresses, and only
-Python and Go read the certificates. The command says what a file cannot do.
+Python and Go read the certificates. The command warns about the limits of each file.
 
 Sources: gRFC A27 (bootstrap), gRFC A71 (fallback), and "ipv4" and "ipv6" in gRPC Name Resolution.
 """

@@ -36,7 +36,7 @@ SEND_S: Final = 5.0
 LINGER_S: Final = 15.0
 """How long the command reads on after a signal. Traefik takes up to 10 s to finish its requests."""
 WARN_S: Final = 60.0
-"""The interval between two warnings about the same problem."""
+"""The interval between two warnings about the same problem, which keeps the log short."""
 
 
 @click.command(short_help="Report the traffic in a gateway's access log.")

@@ -21,6 +21,7 @@ ROUTERS_MAX: Final = 10_000
 _PROVIDERS: Final = ("http", "consulcatalog")
 """The providers through which Traefik gets its services from Waypost."""
 _UPGRADED: Final = 101
+"""The HTTP status with which a WebSocket begins."""
 _NGINX_SECONDS_MIN: Final = 0.0005
 """The latency for a logged 0.000, which would otherwise look ten times faster than 0.001."""
 _NGINX_GROUPS: Final = re.compile(r" : ?")
@@ -72,14 +73,14 @@ class LogParser:
         """Return the Unix time at which a request ended, and its attempts on Waypost's services.
 
         Raises:
-            ValueError: The line is no access log entry. The message explains why.
+            ValueError: The line is not an access log entry. The message explains why.
         """
         try:
             line = _decode(text)
         except msgspec.ValidationError as error:
             raise ValueError(f"A field has the wrong type ({error}).") from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            try:  # nginx copies the bytes of a request into its log, even if they are no UTF-8.
+            try:  # nginx copies the bytes of a request into its log, even if they are not UTF-8.
                 line = _decode(text.decode(errors="replace"))
             except (msgspec.DecodeError, RecursionError):
                 raise ValueError("The line is not JSON.") from None

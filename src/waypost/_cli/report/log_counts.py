@@ -24,7 +24,7 @@ class LogCounts:
 
     def __init__(self, now_s: float) -> None:
         self.lines: dict[str, int] = dict.fromkeys(("counted", "other", "old", "bad", "dropped"), 0)
-        """The number of lines by what became of them. "other" lines concern no service."""
+        """The number of lines by their result. "other" lines concern no service."""
         self.why_bad = ""
         """The problem of the latest bad line."""
         self._parser = LogParser()
@@ -63,7 +63,7 @@ class LogCounts:
         return "counted"
 
     def take_reports(self, consumer: str, now_s: float) -> list[AttemptReport]:
-        """Return reports of an allowed size for the counted attempts, and start anew."""
+        """Return reports of an allowed size for the counted attempts, and reset the counts."""
         attempts = [
             Attempt(service, status, address, _middle_ms(bucket), count, is_retried)
             for (service, address, status, bucket, is_retried), count in self._attempts.items()

@@ -50,6 +50,7 @@ _RENEWAL_MS: Final = 60_000
 A node needs up to 30 s to notice that the predecessor is dead.
 """
 _BEAT_NS: Final = 1_000_000_000
+"""How often a node announces that it runs, so that drains notice a stopped node within seconds."""
 _SILENT_NS: Final = 3 * _BEAT_NS
 """The silence after which a node counts as stopped. It tolerates two late messages."""
 _PER_MESSAGE: Final = 512

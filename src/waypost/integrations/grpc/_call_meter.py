@@ -159,7 +159,7 @@ class _ThreadContext:
         return getattr(self._context, name)
 
     def is_active(self) -> bool:
-        """Return False after the deadline. gRPC tells a thread of no other cancellation."""
+        """Return False after the deadline. gRPC reports no other cancellation to a thread."""
         left_s: float | None = self._context.time_remaining()
         return left_s is None or left_s > 0
 

@@ -1,7 +1,7 @@
 """Count the calls of a proxyless gRPC client from its load reports (LRS).
 
 A client reports the successes and errors of each locality, whose name contains the version. Every
-attempt counts, so a retry hides nothing, but attempts cannot be told from calls. The reports have
+attempt counts, so a retry hides nothing, but each attempt also counts as a call. The reports have
 no instance, latency or status, and every status other than OK is an error. They omit the calls that
 found no connected instance.
 
@@ -32,7 +32,7 @@ class LoadReports(ReportReader):
     source = "grpc"
 
     def request(self, interval_s: float) -> bytes:
-        """Return the message that asks for the reports of all clusters."""
+        """Return the message that requests the reports of all clusters."""
         fields = {"load_reporting_interval": interval_s, "send_all_clusters": True}
         return encode("LoadStatsResponse", fields)
 

@@ -30,7 +30,7 @@ GRPC: Final = "grpc"
 
 _VERSION: Final = ":v="
 ROUTE_PREFIX: Final = "waypost:"
-"""The text before the cluster in a route's name, which tells the route from Envoy's other ones."""
+"""The text before the cluster in a route's name, which distinguishes it from Envoy's own routes."""
 
 
 def service_of(name: str) -> ServiceName:

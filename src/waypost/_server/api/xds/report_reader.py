@@ -49,5 +49,5 @@ class ReportReader(ABC):
         """
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
-        """Return the reports for everything that was counted, and start anew."""
+        """Return the reports for everything that was counted, and reset the counts."""
         return self.tally.take_reports(self.source, consumer, period_ms)

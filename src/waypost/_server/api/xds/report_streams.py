@@ -49,9 +49,9 @@ _MESSAGE_COST: Final = 80
 _BYTES_PER_ENTRY: Final = 1_024
 """The number of bytes that can be decrypted, received and parsed in the time of one entry."""
 _LOAD_REPORTS_PER_S: Final = 150
-"""The rate that the clients of one tenant are asked for. It takes about half of their share."""
+"""The rate of reports that is requested from one tenant. It takes about half of their share."""
 _LEEWAY: Final = 1.3
-"""The factor by which a client's interval may be off. The store waits that long for a report."""
+"""The factor by which a client's interval may differ, which the store's wait for reports covers."""
 _COUNTERS_MAX: Final = 1_000
 """The number of counters at which a stream reports early, so that reporting fits in a slice."""
 
@@ -121,7 +121,7 @@ class ReportStream:
         self._has_counts = asyncio.Event()
         self._is_partial = False
         self._requested_s: float | None = None
-        """The interval that the client was asked for, or None if it chooses its own."""
+        """The interval that was requested from the client, or None if it chooses its own."""
 
     async def run(self, context: _Context) -> None:
         """Read the stream until the client closes it."""

@@ -157,7 +157,7 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
             cluster = name_of(service, version, variant)
             match = {"prefix": "", "headers": [*_pin_headers(version), *headers]}
             route = {"cluster": cluster, **action}
-            # Only the route's name tells for which cluster Envoy has found no instance.
+            # Only the route's name shows for which cluster Envoy has found no instance.
             routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
     everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}

@@ -133,7 +133,7 @@ FIELDS: Final[dict[str, dict[int, str]]] = {
 }
 """The fields that the server sends, by message and field number.
 
-A name with a dot has a prefix that tells the message from another one with the same name.
+A name with a dot has a prefix that distinguishes the message from another one with the same name.
 """
 
 ENUMS: Final[dict[str, dict[str, int]]] = {

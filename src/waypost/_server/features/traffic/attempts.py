@@ -78,7 +78,7 @@ def _count(
         latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
         tally.add(service, *instance, status, latency_ns, count)
     is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
-    # A gateway may also have upstreams that are no services, and those raise no alerts.
+    # A gateway may also have upstreams that are not services, and those raise no alerts.
     if index and not (attempt.is_retried or is_impatient):
         tally.calls[service, "failed" if status in FAILURES else "answered"] += count
     return instance is not None
