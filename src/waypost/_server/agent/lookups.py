@@ -98,11 +98,12 @@ class Lookups:
             raise TimeoutError
         task = asyncio.get_running_loop().create_task(fetch())
         try:
-            async with asyncio.timeout(STALE_AFTER_S):
-                await asyncio.wait([task])
-        finally:
+            await asyncio.wait([task], timeout=STALE_AFTER_S)
             if not task.done():
-                self._leave_running(key, task)
+                raise TimeoutError
+        except BaseException:
+            self._leave_running(key, task)
+            raise
         return task.result()
 
     def _leave_running(self, key: Key, task: "asyncio.Task[Any]") -> None:

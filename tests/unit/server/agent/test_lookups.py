@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import dns.asyncquery
 import dns.message
@@ -427,3 +428,12 @@ async def test_repeated_registrations_keep_a_service_healthy(
     target.close()
 
     assert seen == {("passing",)}
+
+
+async def test_response_at_the_deadline_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fetch() -> str:
+        return "fresh"
+
+    monkeypatch.setattr(lookups, "STALE_AFTER_S", 0)
+
+    assert await lookups.Lookups(Mock(), Mock()).promptly((b"", b"web"), fetch) == "fresh"
