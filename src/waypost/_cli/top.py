@@ -146,7 +146,7 @@ def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
     elif now is None:
         notes.append(styled(_UNMEASURED, "yellow"))
     elif now.is_disputed:
-        notes.append(styled("The consumers disagree. Compare their rows below.", "yellow"))
+        notes.append(styled("The reports disagree. Compare the rows below.", "yellow"))
     if traffic.is_partial:
         notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
     if now is None:

@@ -133,7 +133,10 @@ class TrafficSummary(TrafficFigures, frozen=True, gc=False):
     sparkline: list[float | None]
     """The rate in steps of 10 seconds during the last 5 minutes, with None for no reports."""
     is_disputed: bool
-    """Whether one identity reports very different errors or latencies than the others."""
+    """Whether one identity reports very different errors or latencies than the others.
+
+    It is also true if the providers fail, but the consumers' successes hide that in the totals.
+    """
     is_partial: bool
     """Whether the node or a source has dropped some data to stay within its limits."""
 

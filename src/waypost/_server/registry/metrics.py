@@ -209,7 +209,7 @@ GROUPS: Final = {
         Definition(
             "waypost_traffic_disputed",
             "gauge",
-            "Services whose consumers contradict each other, as reported to any node.",
+            "Services whose reports contradict each other, as reported to any node.",
             ("service",),
         ),
         Definition(

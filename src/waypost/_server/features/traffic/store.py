@@ -22,8 +22,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from waypost._protocol.diagnostics import TrafficSeries, TrafficSummary
-from waypost._protocol.statuses import NO_INSTANCE
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._protocol.statuses import CANCELED, NO_INSTANCE
+from waypost._protocol.traffic import ERROR_RATE_HIGH, Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.majority import AGREED, Verdict, compare
 from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, total_of
 from waypost._server.runtime.chunking import Steps
@@ -53,6 +53,10 @@ NO_VERSION: Final = "\0"
 """The key that takes the place of a version for the calls that found no instance."""
 _OTHER_VERSIONS: Final = "\1"
 """The key of all versions that have no series, which bounds the work of merging a slot."""
+_DILUTED_RATE: Final = 2 * ERROR_RATE_HIGH
+"""The providers' error rate that contradicts a healthy total. The margin allows for timing."""
+_DILUTED_MIN: Final = 5
+"""The number of the providers' errors that can contradict a total. Fewer are noise."""
 _FIELDS: Final = 4
 _NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
 _K = TypeVar("_K")
@@ -373,7 +377,8 @@ class TrafficStore:
                 summary = TrafficSummary(
                     **msgspec.structs.asdict(total.figures(window.seconds)),
                     sparkline=recent.rate,
-                    is_disputed=any(slot.is_disputed for slot in slots),
+                    is_disputed=any(slot.is_disputed for slot in slots)
+                    or _is_diluted(total, slots),
                     is_partial=any(slot.is_partial for slot in slots),
                 )
             service.summary = self.end, summary
@@ -399,6 +404,17 @@ def _merged(slots: list[ServiceSlot]) -> dict[str, Sums]:
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
     return {each: merge(called.get(each), served.get(each)) for each in called | served}
+
+
+def _is_diluted(total: Sums, slots: list[ServiceSlot]) -> bool:
+    """Return True if the providers fail, but the consumers' many successes hide it in the total.
+
+    Any consumer can claim successes, and the providers have no vote in ``majority``.
+    """
+    served = [sums for slot in slots for sums in slot.served.values()]
+    errors = sum(sums.errors - sums.statuses.get(CANCELED, 0) for sums in served)
+    limit = max(_DILUTED_MIN, _DILUTED_RATE * sum(sums.requests for sums in served))
+    return errors >= limit and total.errors < ERROR_RATE_HIGH * total.requests
 
 
 def _unreported(service: StoredService) -> Unreported | None:

@@ -347,3 +347,23 @@ def test_shared_outage_causes_no_rollback_whenever_providers_report(
     run._phases = list(phases)
 
     assert run.until(60).rollout.state == "running"
+
+
+@pytest.mark.parametrize(
+    ("claimed", "served", "is_disputed"),
+    [
+        (counts(10**6), failing(500, http_500=100), True),
+        (failing(10**6, http_500=100), failing(500, http_500=100), True),
+        (counts(10**6), failing(500, http_500=4), False),
+        (counts(500), failing(500, canceled=100), False),
+        (failing(510, http_500=5), failing(500, http_500=5), False),
+    ],
+    ids=["successes", "also the errors", "few errors", "lost hedges", "borderline"],
+)
+async def test_claimed_successes_cannot_make_failing_providers_look_healthy(
+    claimed: Counts, served: Counts, *, is_disputed: bool
+) -> None:
+    now = current_of(await steady({"log": claimed, "provider": served}))
+
+    assert now.error_rate < 0.01
+    assert now.is_disputed == now.has_bad_calls == is_disputed

@@ -147,7 +147,7 @@ function instanceNote({ service, instances, by_health, traffic }, failure) {
   return h(
     "span",
     { title: reason },
-    traffic?.is_disputed && h("span.warn", t("consumers disagree ", "上报相互矛盾 ")),
+    traffic?.is_disputed && h("span.warn", t("reports disagree ", "上报相互矛盾 ")),
     counts.sort().map(([state, count]) => badge(state, count)),
     failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
   );

@@ -70,7 +70,7 @@ export function caveats({ is_collected, is_partial, current, consumers }) {
     current?.is_disputed &&
       h(
         "p.verdict.warn",
-        t("The consumers' reports contradict each other, so the totals may hide errors. ", "各消费者的上报相互矛盾，汇总数据可能掩盖错误。"),
+        t("The reports contradict each other, so the totals may hide errors. ", "各方的上报相互矛盾，汇总数据可能掩盖错误。"),
         consumers?.length > 0 && t("Compare the consumers below.", "请在下方对比各消费者。"),
       ),
     is_partial &&
