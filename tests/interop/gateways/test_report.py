@@ -70,6 +70,7 @@ def test_reports_resume_after_an_outage_without_its_lines(cli: Cli) -> None:
                 return bool(errors)
 
             process.expect(is_reported, "a report arrives")
+            process.wait_for_stderr("accepts the reports again")
             result = process.wait()
 
     assert (result.code, sum(errors)) == (0, 0)

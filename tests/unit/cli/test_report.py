@@ -78,6 +78,11 @@ def test_line_becomes_its_attempts(line: dict[str, Any], expected: list[Any]) ->
     assert attempts == [("orders", *each) for each in expected]
 
 
+def test_default_log_format_is_explained_as_not_json() -> None:
+    with pytest.raises(ValueError, match="not JSON"):
+        LogParser().parse(b'127.0.0.1 - - [15/Jan/2027:08:00:00 +0000] "GET / HTTP/1.1" 200 1')
+
+
 def test_traefik_503_without_a_server_counts_for_the_service_of_its_router() -> None:
     empty = TRAEFIK | {"ServiceName": "", "ServiceAddr": "", "DownstreamStatus": 503}
     parser = LogParser()

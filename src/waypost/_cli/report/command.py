@@ -75,6 +75,7 @@ class _Reporter:
         self._unsent = 0
         self._error: WaypostError | None = None
         """The reason why the latest report was not sent."""
+        self._has_warned_of_error = False
 
     async def run(self, server: str) -> None:
         with on_signals(STOP, self._stop):
@@ -142,8 +143,16 @@ class _Reporter:
                 break
             reports.pop()
         self._unsent += sum(attempt.count for each in reports for attempt in each.attempts)
-        if self._error is not None:
-            self._warn(self._error.code, with_cause("Cannot report", self._error.message))
+        self._explain_error()
+
+    def _explain_error(self) -> None:
+        if (error := self._error) is not None:
+            is_partial = isinstance(error, Denied)
+            problem = "Cannot report some of the services" if is_partial else "Cannot report"
+            self._has_warned_of_error |= self._warn(error.code, with_cause(problem, error.message))
+        elif self._has_warned_of_error:
+            self._has_warned_of_error = False
+            write_now("waypost: The registry accepts the reports again.")
 
     def _follow(self, receipt: ReportReceipt) -> None:
         self._interval_s = receipt.interval_ms / 1000 or REPORT_S

@@ -78,6 +78,8 @@ class LogParser:
         try:
             line = _decode(text)
         except msgspec.ValidationError as error:
+            if not text.lstrip().startswith(b"{"):  # A text log may begin with a valid number.
+                raise ValueError("The line is not JSON.") from None
             raise ValueError(f"A field has the wrong type ({error}).") from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             try:  # nginx copies the bytes of a request into its log, even if they are not UTF-8.
