@@ -27,6 +27,7 @@ from waypost._protocol.diagnostics import (
     TrafficFigures,
     TrafficSummary,
 )
+from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.traffic import ERROR_RATE_HIGH, sources_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -42,6 +43,11 @@ _INSTANCES_MAX: Final = 200
 _UNMEASURED: Final = (
     "This service is not measured, because no consumer or provider reports its calls. Reports "
     "take 20 s to appear."
+)
+_STRAY_CALLS: Final = (
+    "These versions have no share, but receive calls: {}. If this lasts over a minute, the calls "
+    "are pinned, the other versions are down, or a caller has an old split. Check the logs of "
+    "the gateways."
 )
 
 
@@ -69,7 +75,9 @@ async def top(registry: "waypost.Registry", service: str) -> None:
                         traffic = msgspec.json.decode(
                             await core.inspect(request), type=ServiceTraffic
                         )
-                        screen = _traffic_screen(service, traffic)
+                        listed = await core.inspect(Inspect("splits", service))
+                        splits = msgspec.json.decode(listed, type=SplitList).splits
+                        screen = _traffic_screen(service, traffic, *splits)
                     else:
                         now = await core.inspect(Inspect("overview", limit=rows))
                         past = await core.inspect(Inspect("history", limit=rows))
@@ -138,7 +146,9 @@ def _color(service: ServiceHealth) -> str:
     return "green" if service.traffic and not service.traffic.has_bad_calls else ""
 
 
-def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
+def _traffic_screen(
+    service: str, traffic: ServiceTraffic, split: Split | None = None
+) -> RenderableType:
     now = traffic.current
     notes = [styled(f"Traffic to {service} during the last 30 seconds", "bold")]
     if not traffic.is_collected:
@@ -151,6 +161,8 @@ def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
         notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
     if now is None:
         return Group(*notes)
+    if split and (strays := _called_without_share(traffic, split)):
+        notes.append(styled(_STRAY_CALLS.format(", ".join(strays)), "yellow"))
     notes.append(styled(_coverage(now), ""))
     if now.statuses:
         notes.append(styled(f"Statuses: {_statuses(now, len(now.statuses))}", ""))
@@ -183,6 +195,14 @@ def _traffic_screen(service: str, traffic: ServiceTraffic) -> RenderableType:
     )
 
 
+def _called_without_share(traffic: ServiceTraffic, split: Split) -> list[str]:
+    return [
+        each.version or "(none)"
+        for each in traffic.versions
+        if each.current and each.current.requests and not split.shares.get(each.version)
+    ]
+
+
 def _rank(figures: TrafficFigures) -> tuple[float, float]:
     return -figures.errors, -figures.rate
 
@@ -191,9 +211,7 @@ def _coverage(figures: TrafficFigures) -> str:
     sources = f"Sources: {', '.join(figures.sources)}."
     if figures.unaccounted is None:
         return f"{sources} No provider reports, so the calls of other consumers are missing."
-    return (
-        f"{sources} No consumer accounts for {figures.unaccounted:.0%} of the providers' requests."
-    )
+    return f"{sources} Callers that do not report send {figures.unaccounted:.0%} of the requests."
 
 
 def _sources(figures: TrafficFigures | None) -> str | Text:

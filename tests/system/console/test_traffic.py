@@ -180,7 +180,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=page")
             expect(page.locator("main")).to_contain_text(
-                re.compile("accounts for 75% .*Errors by status.*exception75.*50025")
+                re.compile("not report send 75% .*Errors by status.*exception75.*50025")
             )
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=silent")

@@ -27,6 +27,7 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants
+from waypost._protocol.routing import RoutingRule, split_of
 from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
@@ -76,6 +77,11 @@ async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> Non
 def rendered(screen: Any) -> list[list[str]]:
     Console(file=(text := io.StringIO()), width=80).print(screen)
     return [line.split() for line in text.getvalue().splitlines()]
+
+
+def text_of(screen: Any) -> str:
+    Console(file=(text := io.StringIO()), width=200).print(screen)
+    return " ".join(text.getvalue().split())
 
 
 async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,17 +145,13 @@ async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
         await harness.close_slots()
         await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
 
-        def text_of(screen: Any) -> str:
-            Console(file=(text := io.StringIO()), width=200).print(screen)
-            return " ".join(text.getvalue().split())
-
         now = text_of(top._screen(msgspec.convert(await harness.get("overview"), Overview), []))
         assert re.search("ghost 0 of 0 .* 100.0% no_instance - grpc no instances", now)
         assert re.search("orders 1 of 1 .* exception - grpc, provider, 75% unaccounted", now)
         assert "silent 1 of 1 - - - not measured" in now
         assert "orders (from its providers; mostly exception; sources: grpc, provider, 75%" in now
         for name, words in {
-            "orders": "75% of the providers' requests. Statuses: exception (30), unknown (10)",
+            "orders": "send 75% of the requests. Statuses: exception (30), unknown (10)",
             "ghost": "calls of other consumers are missing. Statuses: no_instance (7)",
             "silent": "not measured",
         }.items():
@@ -203,6 +205,18 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
             )
 
         assert [version for _, _, version, *_ in reporter.tally.attempts] == ["1"]
+
+
+async def test_top_warns_of_calls_to_a_version_without_a_share() -> None:
+    async with traffic_harness() as harness:
+        rows = [InstanceCounts("o-1", "1", Counts(20))]
+        harness.traffic.report("", TrafficReport("edge", 1, {"orders": rows}))
+        await harness.close_slots()
+        seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
+
+    for shares, is_stray in ({"1": 100.0}, False), ({"1": 0.0, "2": 100.0}, True):
+        screen = top._traffic_screen("orders", seen, split_of("orders", RoutingRule(shares)))
+        assert ("no share, but receive calls: 1." in text_of(screen)) == is_stray
 
 
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:

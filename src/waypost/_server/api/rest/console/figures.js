@@ -39,7 +39,7 @@ export const coverageText = ({ sources, unaccounted }) =>
   (unaccounted === null
     ? t("No provider reports, so the calls of other consumers are missing.", "提供者没有上报，因此不含其他消费者的调用。")
     : t(
-        `No consumer accounts for ${unaccountedText(unaccounted)} of the providers' requests.`,
+        `Callers that do not report send ${unaccountedText(unaccounted)} of the requests.`,
         `提供者处理的请求中有 ${unaccountedText(unaccounted)} 没有消费者上报。`,
       ));
 
