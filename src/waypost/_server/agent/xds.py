@@ -19,7 +19,6 @@ from typing import Final, cast
 import grpc
 import grpc.aio
 
-from waypost._protocol.ip import is_loopback
 from waypost._server.agent import forwarding, lookups
 from waypost._server.agent.cache import Key
 from waypost._server.agent.clients import ClientPolicy
@@ -30,6 +29,7 @@ from waypost._server.agent.session import AgentSession
 from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
 from waypost._server.agent.xds_cache import XdsCache
 from waypost._server.api.xds import tunnel as frames
+from waypost._server.api.xds.front import INNER_HOST, Front, FrontClient
 from waypost._server.api.xds.messages import decode_sotw, encode_sotw
 from waypost._server.api.xds.resources import Kind
 from waypost._server.api.xds.server import (
@@ -37,7 +37,6 @@ from waypost._server.api.xds.server import (
     STOP_S,
     Handler,
     metadata_of,
-    peer_of,
     room_for,
     start_server,
     status_of,
@@ -48,6 +47,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import account_at
+from waypost._server.transport.tls_listener import BACKLOG, listen, listen_on_loopback
 from waypost.errors import Unavailable, WaypostError
 
 TOKEN_S: Final = 1.0
@@ -71,20 +71,27 @@ class XdsProxy:
         self._cache = XdsCache(session, cache)
         self.refresh = self._cache.refresh
         self._session, self._tracker, self._clients, self._host = session, tracker, clients, host
-        self._servers: list[grpc.aio.Server] = []
+        self._front: Front
+        self._at_stop = contextlib.AsyncExitStack()
         self._is_stopping = False
 
     async def start(self, port: int) -> tuple[str, int]:
         """Start listening and return the bound host and port, or raise ``OSError``."""
-        covers_loopback = is_loopback(self._host) or self._host in ("0.0.0.0", "::")
-        for host in (self._host,) if covers_loopback else (self._host, "127.0.0.1"):
-            server, port = await start_server(host, port, self._handler_of, self._tracker)
-            self._servers.append(server)
+        outer = self._at_stop.enter_context(listen(self._host, port))
+        port = outer.getsockname()[1]
+        server, inner_port = await start_server(INNER_HOST, 0, self._handler_of, self._tracker)
+        self._front = front = Front(self._tracker, inner_port)
+        self._at_stop.push_async_callback(front.close)
+        self._at_stop.push_async_callback(server.stop, STOP_S)
+        loop = asyncio.get_running_loop()
+        for each in (outer, *listen_on_loopback(self._host, port)):
+            listener = await loop.create_server(front.make_protocol, sock=each, backlog=BACKLOG)
+            self._at_stop.callback(listener.close)
         return self._host, port
 
     async def stop(self) -> None:
         self._is_stopping = True
-        await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
+        await self._at_stop.aclose()
 
     def _handler_of(self, method: str) -> Handler | None:
         """Return the handler for a method. The node decides which of Envoy's methods exist."""
@@ -93,11 +100,12 @@ class XdsProxy:
     async def _handle(self, method: str, context: _Context) -> None:
         status: Status | None = None
         try:
-            async with self._admitted(context) as admitted:
+            client = self._front.client_of(context.peer())
+            async with self._admitted(context, client) as admitted:
                 # Otherwise the first write sends the headers (see ``api.xds.server``).
                 await context.send_initial_metadata(())
                 relay = _Relay(self._session, self._cache, context, method, admitted)
-                status = await relay.run(lambda: self._is_stopping)
+                status = await relay.run(lambda: self._is_stopping or client.is_cut_off)
         except* WaypostError as errors:
             code, details = status_of(errors.exceptions[0])
             status = Status(code.name, details)
@@ -109,20 +117,23 @@ class XdsProxy:
             await context.abort(grpc.StatusCode[status.code], status.details)
 
     @contextlib.asynccontextmanager
-    async def _admitted(self, context: _Context) -> AsyncGenerator[tuple[Request, ClientInfo]]:
+    async def _admitted(
+        self, context: _Context, client: FrontClient
+    ) -> AsyncGenerator[tuple[Request, ClientInfo]]:
         """Choose the token of a stream, and count the stream toward that token's account."""
-        address, is_exposed = peer_of(context, self._host)
+        address, is_exposed = client.client_info.address, client.client_info.is_exposed
         token = self._clients.token_of_stream(metadata_of(context), address, is_exposed)
         request = Request("", b"", token, sender=account_at(self._tracker.network_of(address)))
         if self._session.tunnels is not None:
             await self._session.accounts.confirm(request, ACCOUNT_S)
         ACCOUNT.set(account := self._session.accounts.of(request))
         client_info = self._tracker.enter("xds", address, is_exposed=is_exposed)
-        try:
-            client_info.count_toward_account(account)
-            yield request, client_info
-        finally:
-            client_info.leave()
+        with client.carrying_stream():
+            try:
+                client_info.count_toward_account(account)
+                yield request, client_info
+            finally:
+                client_info.leave()
 
 
 def _has_left(error: BaseException) -> bool:

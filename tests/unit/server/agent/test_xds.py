@@ -18,18 +18,20 @@ from tests.support.tcp import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
 from tests.unit.server.api.xds.grpc_client import ports
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import Grants
 from waypost._server.agent import forwarding, lookups, xds
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.tunnels import NO_TOKEN
 from waypost._server.api.http_server.hosts import Hosts
-from waypost._server.api.xds import tunnel
+from waypost._server.api.xds import front, tunnel
 from waypost._server.api.xds.resources import EDS, LDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import XdsListener
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import principal_of, using_principal
+from waypost._server.transport.fd_limits import files_max
 from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
@@ -316,3 +318,34 @@ async def test_drain_waits_for_the_client_of_an_agent_that_was_stopped(
         await agent.agent._xds.stop()
 
         assert await cut_off_clients(server) == 1
+
+
+async def test_drain_waits_for_a_client_that_fell_silent(
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client_of(agent) as client:
+        await client.resolve("web")
+        monkeypatch.setattr(front, "SILENT_S", -1)
+
+    assert await cut_off_clients(server) == 1
+
+
+async def test_idle_connections_keep_no_xds_client_out(
+    server: LocalServer, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("waypost._server.api.xds.server._FILES_SHARE", files_max() // 16)
+    token = await allow(server, "shop")
+    own = await allow(server, "m1", agent=("m1",))
+    async with running(through(relay, server, own), xds_port=0) as agent:
+        address = split_host_port(agent.agent.addresses["xds"])
+        async with client_of(agent, token) as client, contextlib.AsyncExitStack() as stack:
+            await client.resolve("web")
+            for _ in range(20):
+                reader, writer = await asyncio.open_connection(*address)
+                stack.callback(writer.transport.abort)
+                with contextlib.suppress(OSError):
+                    await reader.read(1)  # The server sends its settings, or closes.
+
+            assert await resolve(agent, "web", token) == {1}
+            await register(server, "web", 3)
+            assert ports(await client.receive()) == {3}

@@ -26,6 +26,7 @@ from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.client_view import ClientView
 from waypost._server.api.xds.consumer import XdsConsumer
 from waypost._server.api.xds.delta import DeltaStream
+from waypost._server.api.xds.front import INNER_HOST, Front
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._server.api.xds.names import service_of
 from waypost._server.api.xds.report_reader import ReportReader
@@ -33,7 +34,6 @@ from waypost._server.api.xds.report_streams import REPORT_METHODS, ReportBudget,
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
-from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.api.xds.tunnel import TunneledCall, TunnelProtocol
 from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
@@ -78,8 +78,8 @@ _OPTIONS: Final = (
 _FILES_SHARE: Final = 16
 """The divisor that limits xDS connections to 1/16 of the open-file limit.
 
-The gRPC library accepts xDS connections directly, so the node cannot count them. The node reserves
-a fixed share of its file descriptors for them instead.
+The gRPC library accepts the connections to a node's plaintext port, so the node cannot count them.
+A connection through a ``Front`` needs four descriptors.
 """
 _REVISION_DIGITS_MAX: Final = 18
 """The maximum length of the revision in a client's version. Any such number fits in 63 bits."""
@@ -152,7 +152,7 @@ def metadata_of(context: _Context) -> dict[str, str]:
     return {name: value for name, value in sent if isinstance(value, str)}
 
 
-def peer_of(context: _Context, own_host: str) -> tuple[str, bool]:
+def _peer_of(context: _Context, own_host: str) -> tuple[str, bool]:
     """Return the address of a plaintext client, and True if it is on another machine."""
     host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
     return host, not (is_loopback(host) or host == own_host)
@@ -171,7 +171,7 @@ class XdsServer:
         self.mode: AuthMode = "open"
         self._servers: list[grpc.aio.Server] = []
         self._tunnels: set[asyncio.Task[None]] = set()
-        self._front: TlsFront | None = None
+        self._front: Front | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
         self._dismissals = self._dismisses_ns = 0
@@ -198,7 +198,7 @@ class XdsServer:
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", clients.request_certificate)
         self._front, self._certificates = (
-            TlsFront(self._registry.connection_tracker, inner_port, context),
+            Front(self._registry.connection_tracker, inner_port, context),
             clients,
         )
         self._node.keys.on_change.append(self._front.verify_again)
@@ -282,16 +282,16 @@ class XdsServer:
         """
         metadata, call = metadata_of(context), cast("object", context)
         with contextlib.ExitStack() as at_end:
-            tls_client, shown = None, b""
+            front_client, shown = None, b""
             if isinstance(call, TunneledCall):
                 host, is_exposed = call.address, call.is_exposed
             elif not is_behind_front:
-                host, is_exposed = peer_of(context, self._host)
-            elif self._front is not None and context.peer() in self._front.clients:
-                tls_client, is_exposed = self._front.clients[context.peer()], False
-                host, shown = tls_client.client_info.address, tls_client.certificate
+                host, is_exposed = _peer_of(context, self._host)
+            elif self._front is not None:
+                front_client, is_exposed = self._front.client_of(context.peer()), False
+                host, shown = front_client.client_info.address, front_client.certificate
             else:
-                raise Denied("This port is internal. Connect to the xDS TLS port instead.")
+                raise Unavailable("The xDS server is starting. Try again.")
             # Each stream is a client of its own, because a proxy may share the connection.
             tracker = self._registry.connection_tracker
             client_info = tracker.enter("xds", host, is_exposed=is_exposed)
@@ -305,8 +305,8 @@ class XdsServer:
             except WaypostError as error:
                 client_info.note_refusal(error)
                 raise
-            if tls_client is not None:
-                at_end.enter_context(tls_client.carrying_stream())
+            if front_client is not None:
+                at_end.enter_context(front_client.carrying_stream())
             with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
 
@@ -351,7 +351,7 @@ class XdsServer:
 
     def cut_off_test(self, context: _Context, is_behind_front: bool) -> Callable[[], bool]:
         """Return a test of whether a stream's connection has ended against the client's will."""
-        client = self._front.clients[context.peer()] if is_behind_front and self._front else None
+        client = self._front.client_of(context.peer()) if is_behind_front and self._front else None
         return lambda: self._is_stopping or (client is not None and client.is_cut_off)
 
     def filtered_for(self, principal: Principal | None) -> Source:

@@ -203,7 +203,7 @@ class ClientInfo(Holder):
         Raises:
             Overloaded: The network has too many connections.
         """
-        if self._all.is_enforced:
+        if self._all.is_enforced or self._all.is_agent:
             self._count_for(self._all.usage_of(None, self.address))
 
     @property
@@ -272,6 +272,10 @@ class ConnectionTracker(Holdings):
     def warnings(self) -> AccessWarnings:
         assert self._warnings is not None, "Only a node authenticates its clients."
         return self._warnings
+
+    @property
+    def is_agent(self) -> bool:
+        return self._node is None
 
     @property
     def is_enforced(self) -> bool:

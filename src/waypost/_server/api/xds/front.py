@@ -1,8 +1,10 @@
-"""Terminate TLS for xDS and relay the plaintext to the gRPC server over loopback.
+"""Accept xDS connections, and relay their plaintext to the gRPC server over loopback.
 
-Python's gRPC server either requires a client certificate or never requests one. Certificates have
-to be optional here, because proxyless gRPC clients can only authenticate with a certificate, while
-Envoy sends a token.
+The TLS port of a node and the port of an agent need more than Python's gRPC server offers:
+
+- It cannot count connections by their address, or report why one has ended.
+- It either requires a client certificate or never requests one. Certificates have to be optional,
+  because proxyless gRPC clients can only authenticate with a certificate, and Envoy sends a token.
 
 The gRPC server identifies each relayed connection by its source port. That port stays bound for as
 long as it is mapped to a client, so no other local process can impersonate the client.
@@ -17,8 +19,8 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Final, SupportsIndex, cast
 
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
-from waypost._server.transport.relay import relay
-from waypost.errors import Overloaded
+from waypost._server.transport.relay import QuietStreamProtocol, relay
+from waypost.errors import Denied, Overloaded
 
 INNER_HOST: Final = "127.0.0.1"
 
@@ -37,8 +39,8 @@ class _Reader(asyncio.StreamReader):
         super().feed_data(data)
 
 
-class TlsClient:
-    """One TLS connection, on which a proxy may open the streams of different tenants."""
+class FrontClient:
+    """One connection, on which a proxy may open the streams of different tenants."""
 
     def __init__(self, client_info: ClientInfo, certificate: bytes, reader: _Reader) -> None:
         self.client_info = client_info
@@ -49,8 +51,13 @@ class TlsClient:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the node has closed the connection, or the client has fallen silent."""
+        """Whether this side has closed the connection, or the client has fallen silent."""
         return self._is_aborted or time.monotonic() - self._reader.heard_s > SILENT_S
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the connection is open but has no stream."""
+        return not (self._streams or self._is_aborted)
 
     @contextlib.contextmanager
     def carrying_stream(self) -> Generator[None]:
@@ -72,24 +79,30 @@ class TlsClient:
         cast("asyncio.Transport", self.client_info.transport).abort()
 
 
-class TlsFront:
-    """Relays TLS connections to the internal port of an xDS server."""
+class Front:
+    """Relays connections to the internal port of an xDS server."""
 
     def __init__(
         self,
         connection_tracker: ConnectionTracker,
         inner_port: int,
-        context: Callable[[], ssl.SSLContext],
+        context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
         self._context = context
-        self.clients: dict[str, TlsClient] = {}
+        self._clients: dict[str, FrontClient] = {}
         """The connected clients, keyed by the peer string that gRPC reports."""
         self._connection_tracker = connection_tracker
         self._inner_port = inner_port
         self._tasks: set[asyncio.Task[None]] = set()
 
+    def client_of(self, peer: str) -> FrontClient:
+        """Return the client of a peer that gRPC reports, or raise ``Denied``."""
+        if peer not in self._clients:
+            raise Denied("This port is internal. Connect to the xDS port instead.")
+        return self._clients[peer]
+
     def make_protocol(self) -> asyncio.Protocol:
-        return asyncio.StreamReaderProtocol(_Reader(), self._connected)
+        return QuietStreamProtocol(_Reader(), self._connected)
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._serve(reader, writer))
@@ -101,7 +114,7 @@ class TlsFront:
         if writer.is_closing():
             return
         tls = writer.get_extra_info("ssl_object")
-        certificate = tls.getpeercert(binary_form=True)
+        certificate = tls and tls.getpeercert(binary_form=True)
         if certificate and tls.context is not self._context():
             # The TLS context was replaced during the handshake, for example by a secret rotation.
             # The client certificate may no longer be valid, so drop the connection.
@@ -109,15 +122,32 @@ class TlsFront:
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
             client_info = self._connection_tracker.enter_by("xds", writer.transport)
             at_end.callback(client_info.leave)
-            client_info.count_as_unauthenticated()
+            self._admit(client_info)
             inner = at_end.enter_context(socket.socket())
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))
             peer = f"ipv4:{INNER_HOST}:{inner.getsockname()[1]}"
-            self.clients[peer] = TlsClient(client_info, certificate or b"", cast("_Reader", reader))
-            at_end.callback(self.clients.pop, peer)
+            client = FrontClient(client_info, certificate or b"", cast("_Reader", reader))
+            self._clients[peer] = client
+            at_end.callback(self._clients.pop, peer)
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
+
+    def _admit(self, newcomer: ClientInfo) -> None:
+        """Count a connection, if necessary in place of the oldest idle one from its network.
+
+        Different tenants can share an address, and a real client opens its stream at once.
+        """
+        try:
+            newcomer.count_as_unauthenticated()
+        except Overloaded:
+            usage, clients = newcomer.usage, self._clients.values()
+            idle = (each for each in clients if each.is_idle and each.client_info.usage is usage)
+            if (oldest := next(idle, None)) is None:
+                raise
+            oldest.abort()
+            oldest.client_info.leave()
+            newcomer.count_as_unauthenticated()
 
     def verify_again(self) -> None:
         """Disconnect all clients that authenticated with a certificate.
@@ -125,7 +155,7 @@ class TlsFront:
         This method is called when the cluster secret is rotated. The clients then reconnect, and
         their certificates are verified again.
         """
-        for client in list(self.clients.values()):
+        for client in list(self._clients.values()):
             if client.certificate:
                 client.certificate = b""
                 client.abort()
