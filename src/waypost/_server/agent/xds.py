@@ -52,6 +52,8 @@ from waypost.errors import Unavailable, WaypostError
 
 TOKEN_S: Final = 1.0
 """How often a stream compares its default token, whose file the agent reads every second."""
+_EXITS_S: Final = 0.1
+"""The time for gRPC to report the clients that exited just before the agent was told to stop."""
 _CACHED_METHOD: Final = f"{SERVICE}/StreamAggregatedResources"
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -90,6 +92,8 @@ class XdsProxy:
         return self._host, port
 
     async def stop(self) -> None:
+        if any(each.protocol == "xds" for each in self._tracker.present):
+            await asyncio.sleep(_EXITS_S)
         self._is_stopping = True
         await self._at_stop.aclose()
 

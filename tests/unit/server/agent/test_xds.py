@@ -30,8 +30,10 @@ from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import XdsListener
 from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import principal_of, using_principal
-from waypost._server.transport.fd_limits import files_max
+from waypost._server.transport.fd_limits import Files, files_max
 from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
@@ -328,6 +330,27 @@ async def test_drain_waits_for_a_client_that_fell_silent(
         monkeypatch.setattr(front, "SILENT_S", -1)
 
     assert await cut_off_clients(server) == 1
+
+
+@pytest.mark.parametrize("has_exited", [True, False])
+async def test_quiet_client_is_cut_off_unless_it_closes_first(has_exited: bool) -> None:
+    inner: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    tracker = ConnectionTracker(Limits(), Files(), lambda: 0)
+    loop, host = asyncio.get_running_loop(), front.INNER_HOST
+    async with await asyncio.start_server(lambda _, w: inner.put_nowait(w), host, 0) as library:
+        port = front.Front(tracker, library.sockets[0].getsockname()[1])
+        async with await loop.create_server(port.make_protocol, host, 0) as outer:
+            reader, own = await asyncio.open_connection(*outer.sockets[0].getsockname())
+            accepted = await inner.get()
+            client = port.client_of(f"ipv4:{host}:{accepted.get_extra_info('peername')[1]}")
+
+            (own if has_exited else accepted).write_eof()
+            await reader.read()
+            own.close()
+            accepted.close()
+            await port.close()
+
+    assert client.is_cut_off != has_exited
 
 
 async def test_idle_connections_keep_no_xds_client_out(

@@ -23,20 +23,28 @@ from waypost._server.transport.relay import QuietStreamProtocol, relay
 from waypost.errors import Denied, Overloaded
 
 INNER_HOST: Final = "127.0.0.1"
+SILENT_S: Final = 5.0
+"""If a stream ends after this much silence, its client has not ended it, and is cut off.
 
-
-SILENT_S: Final = 25.0
-"""The silence after which a client is cut off. A live one responds to a ping every 20 s."""
+gRPC closes a connection 10 s after an unanswered ping, which it may send after any message.
+"""
 
 
 class _Reader(asyncio.StreamReader):
-    """A reader that records when it last received data."""
+    """A reader that records when it last heard from the client."""
 
     heard_s = 0.0
+    is_closed = False
+    """Whether this side has closed the connection, so that the end is not the client's."""
 
     def feed_data(self, data: Iterable[SupportsIndex]) -> None:
         self.heard_s = time.monotonic()
         super().feed_data(data)
+
+    def feed_eof(self) -> None:
+        if not self.is_closed:
+            self.heard_s = time.monotonic()
+        super().feed_eof()
 
 
 class FrontClient:
@@ -51,7 +59,7 @@ class FrontClient:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this side has closed the connection, or the client has fallen silent."""
+        """Whether a stream that ends now does so against the client's will."""
         return self._is_aborted or time.monotonic() - self._reader.heard_s > SILENT_S
 
     @property
@@ -132,6 +140,7 @@ class Front:
             at_end.callback(self._clients.pop, peer)
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
+            cast("_Reader", reader).is_closed = True
 
     def _admit(self, newcomer: ClientInfo) -> None:
         """Count a connection, if necessary in place of the oldest idle one from its network.
