@@ -103,7 +103,8 @@ class Client:
 async def client_of(
     agent: RunningAgent, token: str = "", *metadata: tuple[str, str], method: str = ADS
 ) -> AsyncIterator[Client]:
-    async with grpc.aio.insecure_channel(agent.agent.addresses["xds"]) as channel:
+    own_connection = [("grpc.use_local_subchannel_pool", 1)]
+    async with grpc.aio.insecure_channel(agent.agent.addresses["xds"], own_connection) as channel:
         sent = [("x-consul-token", token), *metadata]
         yield Client(channel.stream_stream(method)(metadata=sent, timeout=TIMEOUT_S))
 
