@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -73,6 +74,7 @@ def connect_options(
     if is_static(address):
         return ConnectOptions(addresses=(), static=parse_static(address), reports_traffic=False)
     registry = parse_connection_string(address)
+    _import_early(has_tls=bool(registry.fingerprint))
     if cache_dir == "auto":
         directory = directory_default()
     else:
@@ -88,6 +90,21 @@ def connect_options(
         cache_dir=directory,
         reports_traffic=report_traffic,
     )
+
+
+def _import_early(*, has_tls: bool) -> None:
+    """Import the modules that the client's threads would otherwise import while they connect.
+
+    A process that forks during such an import, as a gunicorn master does, leaves its child with a
+    half-initialized module. That child could never connect.
+    """
+    "".encode("idna")  # A lookup of a host name needs this codec.
+    if has_tls:
+        with suppress(ImportError):  # Connecting reports a broken installation.
+            # Cryptography imports its backend when it first verifies a signature.
+            import cryptography.hazmat.backends.openssl.backend  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+            import waypost._protocol.verify_node  # noqa: F401  # pyright: ignore[reportUnusedImport]
 
 
 class Connector:

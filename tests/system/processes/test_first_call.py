@@ -39,3 +39,23 @@ def test_first_secured_call_imports_no_heavy_module() -> None:
 
             assert "waypost._protocol.verify_node" in imported
             assert not set(HEAVY).intersection(imported), name
+
+
+IMPORTS_OF_THREADS = """
+import os, sys, threading
+def note(event, arguments):
+    if event == "import" and threading.current_thread() is not threading.main_thread():
+        print(arguments[0])
+sys.addaudithook(note)
+import waypost
+address = os.environ["WAYPOST"].replace("127.0.0.1", "localhost")
+with waypost.connect(address, cache_dir=None) as registry:
+    registry.status()
+"""
+
+
+def test_connecting_imports_nothing_in_the_background() -> None:
+    """A server may fork at any time, and its worker would inherit a half-imported module."""
+    build = Build("this build", ROOT, sys.executable)
+    with startup.deployment(build) as environment:
+        assert build.run("-c", IMPORTS_OF_THREADS, **environment).split() == []
