@@ -40,7 +40,7 @@ _ISSUER_OUTAGE_S: Final = 35.0
 _NODE_START_S: Final = 10.0
 """How long a restart waits for a node, which another fault may keep from getting ready."""
 _GATEWAY_START_S: Final = 8.0
-"""Enough for Traefik's start on a busy machine, but shorter than the rest of another fault."""
+"""Enough for Traefik's first poll, but shorter than the rest of another fault."""
 _CLOCK_STEP_S: Final = 3_600
 """Far longer than any token, JWT or lease."""
 
@@ -361,16 +361,17 @@ def consumer_restart(d: Deployment) -> Steps:
 def gateway_restart(d: Deployment) -> Steps:
     """Crash Traefik and its reporter. Traefik has no routes until the agent has responded."""
 
-    def has_routes() -> bool:
+    def status() -> int:
         with d.network.inside("shop"), contextlib.suppress(OSError):
-            return call_by_gateway("billing")[0] != 404
-        return False
+            return call_by_gateway("billing")[0]
+        return 0
 
     if d.gateway:
         began = time.monotonic()
         for program in d.gateway:
             program.restart(is_crash=True)
-        poll(has_routes, _GATEWAY_START_S)
+        wait_for(status, "Traefik listens")
+        poll(lambda: status() not in (0, 404), _GATEWAY_START_S)
         d.expected.downtimes.append(Downtime(("traefik",), began, time.monotonic()))
     yield
 
