@@ -1,4 +1,4 @@
-"""Runs callbacks in forked child processes, including the workers of uWSGI.
+"""Prepares for forks, and runs callbacks in the children, including the workers of uWSGI.
 
 uWSGI forks in C and by default runs no ``os.register_at_fork`` callback. It calls
 ``uwsgi.post_fork_hook`` instead.
@@ -11,6 +11,14 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
+from waypost._client.os_threads import unpatched
+
+PAUSE_S: Final = 2.0
+"""How long a fork and a paused thread wait for each other.
+
+Each normally takes milliseconds. The limit ends a deadlock if the forking thread holds a lock that
+the other thread needs.
+"""
 _OVERFLOW_BYTES: Final = 2 << 20
 """More bytes than a pipe holds, which is 1 MiB on systems with large pages."""
 
@@ -41,15 +49,47 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
     uwsgi.post_fork_hook = hook
 
 
-def pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+    """Keep a thread idle while another one forks.
+
+    A child inherits the locks that the thread holds, and nothing ever releases them. After a fork
+    during a TLS handshake, for example, every use of OpenSSL in the child could hang.
+
+    Args:
+        run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
+    """
+    new_lock, thread_id = unpatched("_thread", "allocate_lock"), unpatched("_thread", "get_ident")
+    resumes: dict[int, Any] = {}
+
+    def pause() -> None:
+        forker, paused, resumed = thread_id(), new_lock(), new_lock()
+        paused.acquire()
+        resumed.acquire()
+        resumes[forker] = resumed
+
+        def wait() -> None:
+            paused.release()
+            if thread_id() != forker:
+                resumed.acquire(True, PAUSE_S)
+
+        if run_on_thread(wait):
+            paused.acquire(True, PAUSE_S)
+
+    def resume() -> None:
+        if (resumed := resumes.pop(thread_id(), None)) is not None:
+            resumed.release()
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resumes.clear)
+    _pause_during_uwsgi_forks(run_on_thread)
+
+
+def _pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
     """Keep a thread away from the GIL while the uWSGI master forks.
 
     By default, the master forks without taking the GIL. If another thread holds the GIL at that
     moment, the new worker hangs forever. uWSGI has no hook that runs before a fork, so this
     function uses that of the C library.
-
-    Args:
-        run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
     """
     uwsgi = running_uwsgi()
     if not uwsgi or uwsgi.worker_id():

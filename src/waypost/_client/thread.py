@@ -16,7 +16,7 @@ from functools import wraps
 from time import monotonic
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
-from waypost._client.forks import after_fork, pause_during_uwsgi_forks
+from waypost._client.forks import after_fork, pause_during_forks
 from waypost._client.os_threads import (
     OsFuture,
     OsLock,
@@ -271,7 +271,7 @@ class _Threads:
 _threads = _Threads()
 atexit.register(_threads.close_all)
 after_fork(_threads.leave_behind)
-pause_during_uwsgi_forks(_threads.run_soon)
+pause_during_forks(_threads.run_soon)
 
 
 def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:

@@ -173,3 +173,27 @@ def test_unclosed_asyncio_client_deregisters_at_exit(
     )
 
     assert [next(watch).kind, next(watch).record.why] == ["up", "session ended"]
+
+
+def test_fork_waits_until_the_client_thread_holds_no_lock(address: str) -> None:
+    out = run_python(
+        """
+        import os, sys, threading, time, waypost
+        from waypost._client import forks, thread
+        forks.PAUSE_S, lock, is_held = 60, threading.Lock(), threading.Event()
+        def use_library():
+            with lock:
+                is_held.set()
+                time.sleep(0.2)
+        with waypost.connect(sys.argv[1], cache_dir=None) as registry:
+            registry.status()
+            assert thread._threads.run_soon(use_library)
+            is_held.wait()
+            if os.fork() == 0:
+                os._exit(lock.locked())
+            print(os.wait()[1], registry.status().engine != "")
+        """,
+        address,
+    )
+
+    assert out == "0 True\n"
