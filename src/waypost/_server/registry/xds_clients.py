@@ -17,6 +17,7 @@ import logging
 import secrets
 from collections.abc import Collection
 from hashlib import blake2b
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -140,7 +141,7 @@ class XdsClients:
             name,
             digests,
             predecessors=int(is_resumed),
-            seeks_until_ms=self._now_ms() + _RENEWAL_MS,
+            seeks_until_ms=self._now_ms() + _RENEWAL_MS if is_resumed else 0,
         )
         self._change(replace(client, services=digests))
         self._is_seeking |= is_resumed and not client.serial
@@ -167,9 +168,12 @@ class XdsClients:
                 await asyncio.sleep(min(_POLL_S, ends_s - loop.time()))
         return len(missing)
 
+    def _live_runs(self) -> set[str]:
+        since_ns = self._node.clock() - _SILENT_NS
+        return {self._run, *(run for run, at_ns in self._heard.values() if at_ns > since_ns)}
+
     def _cut_off(self, streams: Collection[str]) -> list[_Client]:
-        since_ns, now_ms = self._node.clock() - _SILENT_NS, self._now_ms()
-        alive = {self._run, *(run for run, at_ns in self._heard.values() if at_ns > since_ns)}
+        alive, now_ms = self._live_runs(), self._now_ms()
         return [
             each
             for each in filter(None, map(self._clients.get, streams))
@@ -247,7 +251,7 @@ class XdsClients:
         # A stream with predecessors of its own comes first, or its successor would stop too early.
         for client in sorted(self._cut_off(self._clients), key=lambda each: -each.predecessors):
             by_name.setdefault((client.identity, client.name), []).append(client)
-        now_ms = self._now_ms()
+        alive, now_ms = self._live_runs(), self._now_ms()
 
         def sought(client: _Client) -> int:
             return client.predecessors if now_ms < client.seeks_until_ms else 0
@@ -256,9 +260,21 @@ class XdsClients:
             [each.id for each in self._clients.values() if each.run == self._run] if by_name else ()
         ):
             client = self._clients[stream]
-            others = by_name.get((client.identity, client.name), []) if sought(client) else []
+            if now_ms >= client.seeks_until_ms:
+                continue
+            others = by_name.get((client.identity, client.name), [])
             # The stream may be cut off by now, but is not its own predecessor.
-            if before := next((each for each in others if each.id != stream), None):
+            candidates = (each for each in others if each.id != stream)
+            if not client.predecessors:
+                # If nodes stop in quick succession, this node may learn of a stream in between
+                # only after it has replaced the one that the stream in between was seeking.
+                candidates = (
+                    each
+                    for each in takewhile(lambda each: each.predecessors, candidates)
+                    if each.run not in alive and sought(each)
+                    if each.seeks_until_ms <= client.seeks_until_ms
+                )
+            if before := next(candidates, None):
                 others.remove(before)
                 before = self._clients[before.id]
                 self._change(replace(before, state=_GONE, predecessors=0))

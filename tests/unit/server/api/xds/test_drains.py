@@ -229,6 +229,27 @@ async def test_client_that_has_lost_two_streams_resumes_both(server: LocalServer
     assert await drain(server, LONG_MS) == (0, 0)
 
 
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_client_resumes_before_its_second_node_counts_as_stopped(
+    server: LocalServer, processes: int
+) -> None:
+    table = server.registry.xds_clients
+    for number in range(processes):
+        table.put(f"first {number}", "", "frontend", ["web"])
+        table.end(f"first {number}", is_cut_off=True)
+    table.put("second", "", "frontend", ["web"], is_resumed=True)
+    table._clients["second"] = replace(table._clients["second"], run="dying")
+    table._heard["b"] = "dying", server.node.clock()
+    table.put("third", "", "frontend", ["web"], is_resumed=True)
+    table._find_predecessors()
+
+    table._heard.clear()
+    for _ in range(3):
+        table._find_predecessors()
+
+    assert await table.wait_for("web", 0) == processes - 1
+
+
 async def test_client_cannot_resume_the_stream_of_another_identity(server: LocalServer) -> None:
     table = server.registry.xds_clients
     table.put("first", "shop", "frontend", ["web"])
