@@ -46,9 +46,9 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
     ),
     h("div.tiles", healthTile(now.instances, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
-    statusCard(traffic),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
+    statusCard(traffic), // It comes and goes, so it must not move the buttons of the rollout.
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
     rollout && consumers,
     card(t("History", "历史"), changes),
