@@ -9,7 +9,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from waypost._protocol.statuses import STATUSES
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
+from waypost.model._limits import SERVICE_PATTERN
 
 ATTEMPTS_PER_REPORT_MAX: Final = 1_000
 """The number of items in one report, which can then be decoded in about a millisecond."""
@@ -21,14 +23,20 @@ LATENCY_MS_MAX: Final = 10**9
 """The longest latency, which is far beyond the last bucket of the histogram."""
 
 _Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+# The node checks these two rules itself, so that its errors can state the fix.
+_Service = Annotated[_Name, Meta(extra_json_schema={"pattern": SERVICE_PATTERN})]
+_STATUS_NAMES: Final = "|".join(sorted(each for each in STATUSES if not each.isdecimal()))
+_Status = Annotated[
+    _Name, Meta(extra_json_schema={"pattern": f"^([1-9][0-9][0-9]|OK|{_STATUS_NAMES})$"})
+]
 
 
 class Attempt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One request to an instance, or several with the same result."""
 
-    service: _Name
+    service: _Service
     """The service name."""
-    status: Annotated[int, Meta(ge=100, le=999)] | _Name
+    status: Annotated[int, Meta(ge=100, le=999)] | _Status
     """The HTTP status or the name of the gRPC code, such as `OK`. Without a response, it is
     `connect`, `reset`, `timeout`, `canceled` (the same as 499), `exception` or `unknown`."""
     address: _Name = ""

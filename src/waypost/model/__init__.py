@@ -27,6 +27,7 @@ from waypost.model._limits import (
     META_PAIRS_MAX,
     META_VALUE_CHARS_MAX,
     NACOS_META_CHARS_MAX,
+    NAME_CONTROLS,
     NOTES_CHARS_MAX,
     NUMBER_MAX,
     PORTS_MAX,
@@ -124,7 +125,7 @@ Port 1 belongs to the obsolete tcpmux protocol, so real services do not use it.
 """
 
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd]")
+_CONTROL = re.compile(f"[{NAME_CONTROLS}]")
 _NAMESPACED = re.compile(rf"{_LABEL}/{_LABEL}")
 _DOTTED = re.compile(rf"({_LABEL})\.({_LABEL})")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")

@@ -284,3 +284,8 @@ HEAD_TIMEOUT_S: Final = 10.0
 
 Clients send them in a few packets, so the timeout only needs to cover several retransmissions.
 """
+
+NAME_CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd"
+"""The characters that a service name cannot contain, for use in a regular expression."""
+SERVICE_PATTERN: Final = f"^[^{NAME_CONTROLS}]*[^ {NAME_CONTROLS}][^{NAME_CONTROLS}]*$"
+"""The valid service names, for JSON Schemas."""

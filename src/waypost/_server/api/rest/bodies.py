@@ -60,6 +60,7 @@ from waypost.model._limits import (
     INTERVAL_MS_MIN,
     META_PAIRS_MAX,
     META_VALUE_CHARS_MAX,
+    SERVICE_PATTERN,
     TARGET_CHARS_MAX,
     TEXT_CHARS_MAX,
     TTL_MS_MAX,
@@ -94,11 +95,7 @@ DRAIN_S_MAX: Final = 300.0
 The request stays open during the drain, so the deadline needs an upper bound.
 """
 _PRINTABLE: Final = r"[^\x00-\x1f\x7f-\xa0]"
-_CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd"
-SERVICE_SCHEMA: Final[Mapping[str, Any]] = {
-    "type": "string",
-    "pattern": f"^[^{_CONTROLS}]*[^ {_CONTROLS}][^{_CONTROLS}]*$",
-}
+SERVICE_SCHEMA: Final[Mapping[str, Any]] = {"type": "string", "pattern": SERVICE_PATTERN}
 ID_SCHEMA: Final[Mapping[str, Any]] = {
     "type": "string",
     "pattern": "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$",

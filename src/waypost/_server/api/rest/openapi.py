@@ -45,6 +45,7 @@ class Parameter(msgspec.Struct, frozen=True):
     description: str
     schema: Mapping[str, Any] = msgspec.field(default_factory=lambda: {"type": "string"})
     is_repeatable: bool = False
+    is_required: bool = False
 
 
 class Access(Enum):
@@ -191,9 +192,13 @@ def _in_query(parameters: Iterable[Parameter]) -> list[dict[str, Any]]:
         {
             "name": parameter.name,
             "in": "query",
-            "required": False,
+            "required": parameter.is_required,
             "description": parameter.description,
-            "schema": {"type": "array", "items": parameter.schema}
+            "schema": {
+                "type": "array",
+                "items": parameter.schema,
+                "minItems": int(parameter.is_required),
+            }
             if parameter.is_repeatable
             else parameter.schema,
         }

@@ -557,7 +557,11 @@ OPERATIONS: Final = (
         Access.RESOLVE,
         "application/json",
         Parameter(
-            "service", "A service to include. At least one is required.", SERVICE_SCHEMA, True
+            "service",
+            "A service to include. At least one is required.",
+            {"type": "string", "pattern": f"^{traefik.NAME.pattern}$"},
+            is_repeatable=True,
+            is_required=True,
         ),
         description="The weights of the servers follow the split. An agent also serves this path.",
     ),

@@ -30,13 +30,13 @@ from waypost._server.runtime.chunking import cooperatively, in_slices, json_arra
 from waypost.errors import Invalid
 from waypost.model import Instance, Record, ServiceName, validate_service
 
-_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_./-]*")
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]*")
 """The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider."""
 
 
 async def traefik_configuration(call: Call) -> Response:
     names = sorted(set(map(validate_service, call.query.all("service"))))
-    if not names or not all(map(_NAME.fullmatch, names)):
+    if not names or not all(map(NAME.fullmatch, names)):
         raise Invalid(
             "A service name is missing, or Traefik cannot use it. Add '?service=NAME' for each "
             "service, with only letters, digits and the characters '_./-'.",

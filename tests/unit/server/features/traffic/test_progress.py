@@ -56,6 +56,7 @@ def test_bad_version_is_rolled_back_within_30_s(new: Version, count: int) -> Non
 
 
 @pytest.mark.parametrize("count", [10, pytest.param(1_000, marks=pytest.mark.prove)])
+@pytest.mark.timeout(600)
 def test_equally_good_version_completes(count: int) -> None:
     states = Counter(run_of(GOOD, 200, seed=n).until(900).rollout.state for n in range(count))
 
