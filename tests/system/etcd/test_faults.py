@@ -100,8 +100,14 @@ async def test_slow_etcd_is_not_reported_as_lost_quorum(
             assert node.is_cut_off
 
 
-async def test_client_fails_over_from_a_paused_etcd_member(cluster: list[EtcdServer]) -> None:
+async def test_client_fails_over_from_a_paused_etcd_member(
+    cluster: list[EtcdServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with writer(_settings(*cluster)) as a:
+        # If the paused member was the leader, the attempts during the election time out too. On a
+        # busy machine, that can outlast the writer's retries and the log's timeout.
+        a.log.writer.write_s = 60
+        monkeypatch.setattr(log, "RESPONSE_TIMEOUT_S", 60)
         await a.append(b"1", 1)
         cluster[0].pause()
         try:
