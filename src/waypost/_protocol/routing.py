@@ -76,6 +76,19 @@ class RoutingRule(msgspec.Struct, frozen=True):
             return self
         return replace(self, rollout=replace(self.rollout, overruled=(), disputed_by=""))
 
+    @property
+    def shielded_tenant(self) -> str:
+        """The tenant whose consumers follow ``shielded`` instead of this rule, or ""."""
+        rollout = self.rollout
+        return rollout.disputed_by if rollout is not None and rollout.state == "paused" else ""
+
+    def shielded(self) -> "RoutingRule":
+        """Return the rule for ``shielded_tenant``, which has the shares of a rollback."""
+        if self.rollout is None or not self.shielded_tenant:
+            return self
+        unused = {version: 0.0 for version, share in self.shares.items() if not share}
+        return replace(self, shares=unused | self.rollout.baseline | {self.rollout.version: 0.0})
+
     def shares_among(self, available: Collection[str]) -> dict[str, float]:
         """Return each version's fraction of the calls, given the versions that can serve them.
 

@@ -131,7 +131,8 @@ class ConsulState:
         """
         catalog = self.reads.catalog
         checks = catalog.shows_checks(service), catalog.shows_checks("")
-        return service, *checks, catalog.shows_check_results(), catalog.shows("")
+        access = *checks, catalog.shows_check_results(), catalog.shows("")
+        return service, *access, catalog.shields(service)
 
     def service_version(self, service: ServiceName) -> Version:
         """Return the version of the data in the responses about a service."""

@@ -114,14 +114,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         """A lock for each instance whose registration is in progress on this node."""
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
-        """Return a copy of the API that only exposes the data visible through ``reads``.
-
-        If the principal can see all services, the copy shares the unfiltered cache. Health check
-        details require a separate grant, but Eureka responses never contain them, so sharing the
-        cache is safe.
-        """
-        view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
-        filtered = EurekaApi(self.features, reads, view)
+        """Return a copy of the API that only exposes the data visible through ``reads``."""
+        filtered = EurekaApi(self.features, reads, CatalogView(reads, self._view))
         filtered._registering = self._registering
         return filtered
 
@@ -171,11 +165,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
         Unknown regions are ignored, as in Eureka.
         """
-        others = self.reads.site_names[1:]
+        view, others = self._view.most_shared(), self.reads.site_names[1:]
         if not others:
-            return self._view
+            return view
         regions = _query(request).get("regions", "").lower().split(",")
-        return self._view.with_regions(frozenset(others).intersection(regions))
+        return view.with_regions(frozenset(others).intersection(regions))
 
     async def _applications_response(self, what: What, request: Request) -> Response:
         form, gzip = _form(request), _accepts_gzip(request)

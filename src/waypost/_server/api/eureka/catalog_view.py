@@ -199,13 +199,25 @@ class _Cache:
     def __init__(self, unfiltered: ReadView) -> None:
         self.responses = SharedResponses()
         self._unfiltered = unfiltered
-        self._by_regions: dict[frozenset[str], dict[ServiceName, ApplicationView]] = {}
+        self._shown: dict[tuple[frozenset[str], bool], dict[ServiceName, ApplicationView]] = {}
+        self._disputed: tuple[Revision, list[ServiceName]] = -1, []
 
-    def applications(self, regions: frozenset[str]) -> dict[ServiceName, ApplicationView]:
-        if regions not in self._by_regions:
-            shown = self._by_regions[regions] = {}
+    def applications(
+        self, regions: frozenset[str], is_shielded: bool
+    ) -> dict[ServiceName, ApplicationView]:
+        if (shown := self._shown.get((regions, is_shielded))) is None:
+            shown = self._shown[regions, is_shielded] = {}
             self._unfiltered.across_sites(regions).on_removal(shown, shown.pop)
-        return self._by_regions[regions]
+        return shown
+
+    def disputed(self) -> list[ServiceName]:
+        """Return the services that have a shielded tenant."""
+        catalog = self._unfiltered.catalog
+        if self._disputed[0] != catalog.rules_revision:
+            rules = ((name, catalog.routing(name)) for name in catalog.routed_services())
+            names = [name for name, rule in rules if rule and rule.shielded_tenant]
+            self._disputed = catalog.rules_revision, names
+        return self._disputed[1]
 
 
 class CatalogView:
@@ -232,9 +244,19 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
-        self._shown = self._cache.applications(regions)
+        self._regions = regions
+        self._whole = whole
         self._audience = object()
         """The part of a response's key that stands for this view's permissions and regions."""
+
+    def most_shared(self) -> "CatalogView":
+        """Return the unfiltered view if it currently has the same responses, or else this view.
+
+        Health check details require a separate grant, but Eureka responses never contain them.
+        """
+        catalog = self._reads.catalog
+        is_same = catalog.shows("") and not any(map(catalog.shields, self._cache.disputed()))
+        return self._whole if self._whole and is_same else self
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """Return a view that also includes all instances of the given sites."""
@@ -380,7 +402,8 @@ class CatalogView:
     async def _service(self, service: ServiceName) -> ApplicationView | None:
         """Return a view that is at least as recent as this call, or None without instances."""
         catalog = self._reads.catalog
-        revision, before = catalog.service_revision(service), self._shown.get(service)
+        shown = self._cache.applications(self._regions, catalog.shields(service))
+        revision, before = catalog.service_revision(service), shown.get(service)
         if revision is None:
             return None
         if before is not None and before.revision >= revision:
@@ -411,10 +434,10 @@ class CatalogView:
                     meta = info.metadata | {SPARE_KEY: "true"}
                     info = replace(info, status=status, metadata=meta)
                 view.add(record, info, None)
-        latest = self._shown.get(service)
+        latest = shown.get(service)
         is_gone = self._reads.catalog.service(service) is None
         if not is_gone and (latest is None or latest.revision < revision):
-            self._shown[service] = view
+            shown[service] = view
         return view
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:

@@ -196,7 +196,7 @@ class ApiDispatcher:
 
     def _filtered_for(self, principal: Principal | None, api: AnyApi) -> AnyApi:
         """Return a copy of the API filtered by the principal's grants, cached per identity."""
-        if principal is None or principal.identity.grants.admin:
+        if principal is None or not principal.is_limited:
             return api
         key = principal.identity.name, api
         filtered = self._filtered.get(key)

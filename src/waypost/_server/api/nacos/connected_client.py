@@ -501,7 +501,8 @@ class ConnectedClient(GrpcConnection):
         if request.subscribe:
             hosts.require_complete()
             self._node.admit("watch")
-            client.subscribe(key, ServiceSubscription(client, principal, hosts, clusters))
+            view = self._clients.view
+            client.subscribe(key, ServiceSubscription(client, principal, view, hosts, clusters))
         else:
             client.unsubscribe(key)
         return success(type(request), serviceInfo=info)

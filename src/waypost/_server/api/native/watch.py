@@ -162,17 +162,20 @@ class NativeWatch:
         if self._ruled and revision <= self.reads.revision:
             catalog = self.reads.catalog
             rule = catalog.routing(self._ruled) if catalog.shows(self._ruled) else None
-            if rule is not self._rule:
+            if rule != self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(rule and rule.anonymous()))
 
     def _send_rules(
         self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
     ) -> bool:
-        """Send one frame with the rules of the next services. Return True if more may remain."""
+        """Send one frame with the rules of the next services. Return True if more may remain.
+
+        Site links and syncs copy these rules for all tenants, so the rules are never shielded.
+        """
         catalog = self.reads.catalog
         some = list(islice(names, RULES_PER_FRAME))
-        rules = {name: catalog.routing(name) for name in some if catalog.shows(name)}
+        rules = {name: catalog.stored_routing(name) for name in some if catalog.shows(name)}
         sent = {
             name: rule and rule.anonymous()
             for name, rule in rules.items()

@@ -73,7 +73,7 @@ class RestApi(HttpApi[Operation]):
 
         The copy can safely share the response cache. Each cache entry covers a single service and
         contains no health check data, so the entry is identical for all clients that may access the
-        service.
+        service. A shielded tenant bypasses the cache.
         """
         seen = copy.copy(self)
         seen.reads = reads
@@ -128,10 +128,10 @@ class RestApi(HttpApi[Operation]):
         return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
-        """Return the usable instances of a service as JSON, or None if it is unknown or large."""
+        """Return the usable instances of a service as JSON, or None if they are not cached."""
         catalog = self.reads.catalog
         revision = catalog.service_revision(service)
-        if revision is None:
+        if revision is None or catalog.shields(service):
             return None
         cached = self._encoded.get(service)
         if cached is None or cached.revision != revision:

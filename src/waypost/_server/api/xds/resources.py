@@ -269,7 +269,13 @@ class ResourceCache:
         self,
         catalog: Callable[[], CatalogReader],
         missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
+        *,
+        is_shielded: bool = False,
     ) -> None:
+        self._shielded = (
+            None if is_shielded else ResourceCache(catalog, missing_sites, is_shielded=True)
+        )
+        """The resources for shielded tenants, or None if this cache contains them."""
         self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
@@ -287,6 +293,8 @@ class ResourceCache:
         ``is_outdated`` returns True.
         """
         service = service_of(name)
+        if shielded := self.shielded(service):
+            await shielded.prepare(kind, name)
         if self._catalog().service(service) is None or (kind, name) in self._cache.get(service, ()):
             return
         if self._uses_instances(kind, name) and is_large(self._catalog().rows(service)):
@@ -297,17 +305,28 @@ class ResourceCache:
                 is_needed = not before or self.is_outdated(kind, name)
                 if self._prepared.get(service) is before and is_needed:
                     revision = catalog.service_revision(service)
-                    steps = assignments_of(catalog.records(service), catalog.routing(service))
+                    steps = assignments_of(catalog.records(service), self._rule(service))
                     self._prepared[service] = revision, await in_slices(steps)
         self.find(kind, name)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
         service = service_of(name)
+        if (shielded := self.shielded(service)) and shielded.is_outdated(kind, name):
+            return True
         prepared = self._prepared.get(service)
         if prepared is None or not self._uses_instances(kind, name):
             return False
         return prepared[0] != self._catalog().service_revision(service)
+
+    def shielded(self, service: ServiceName) -> "ResourceCache | None":
+        """Return the cache for a service's shielded tenant, or None if there is no such tenant."""
+        rule = self._catalog().routing(service)
+        return self._shielded if rule is not None and rule.shielded_tenant else None
+
+    def _rule(self, service: ServiceName) -> RoutingRule | None:
+        rule = self._catalog().routing(service)
+        return rule if self._shielded or rule is None else rule.shielded()
 
     def _uses_instances(self, kind: Kind, name: str) -> bool:
         """Return True if a resource, or the set of clusters, depends on the instances."""
@@ -356,7 +375,7 @@ class ResourceCache:
         if service not in self._current:
             records = (catalog.service(service) or {}).values()
             self._warn_unreachable(service, [record.instance.host for record in records])
-            self._current[service] = at_once(assignments_of(records, catalog.routing(service)))
+            self._current[service] = at_once(assignments_of(records, self._rule(service)))
         return self._current[service]
 
     def further_clusters(self, service: ServiceName) -> list[str]:
@@ -384,7 +403,9 @@ class ResourceCache:
         """Return the resource names of all services, for wildcard subscriptions."""
         return map(name_of, self._catalog().service_names())
 
-    def forget(self, services: Iterable[ServiceName]) -> None:
+    def forget(self, services: Collection[ServiceName]) -> None:
+        if self._shielded:
+            self._shielded.forget(services)
         for service in services:
             self._cache.pop(service, None)
             self._current.pop(service, None)
@@ -393,6 +414,8 @@ class ResourceCache:
 
     def forget_all(self) -> None:
         """Clear the cache."""
+        if self._shielded:
+            self._shielded.forget_all()
         self._cache.clear()
         self._current.clear()
         self._prepared.clear()
@@ -433,7 +456,8 @@ class FilteredResources:
         service = service_of(name)
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, service)
-        return self._whole.find(kind, name)
+        is_shielded = self._catalog().shields(service)
+        return ((is_shielded and self._whole.shielded(service)) or self._whole).find(kind, name)
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""

@@ -359,10 +359,6 @@ class XdsServer:
         if principal is None:
             return self.streams.cache
         seen = self._registry.view(principal).across_sites()
-        if seen.catalog.shows(""):
-            # The principal may see all services, and xDS responses contain no health check details,
-            # so there is nothing to filter.
-            return self.streams.cache
         return self.streams.cache.filtered_by(lambda: seen.catalog)
 
     @property

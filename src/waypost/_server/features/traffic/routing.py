@@ -26,13 +26,13 @@ class RoutingOperations:
 
     def get(self, service: str) -> RoutingRule | None:
         """Return a service's rule as this node knows it, or raise ``Denied``."""
-        return self._registry.visible().catalog.routing(service)
+        return self._registry.visible().catalog.stored_routing(service)
 
     def followed(self, name: str) -> RoutingRule | None:
         """Return the rule for a name, which may select a site as in ``orders.b``."""
         across = self._registry.visible().across_sites()
         if across.site_names and across.locate(name).service != name:
-            return across.catalog.routing(name)
+            return across.catalog.stored_routing(name)
         return self.get(name)
 
     async def listed(self, service: str = "") -> SplitList:
@@ -45,7 +45,7 @@ class RoutingOperations:
         )
         catalog, splits, size = self._registry.visible().catalog, list[Split](), 0
         async for name in cooperatively(names):
-            if (service or catalog.shows(name)) and (rule := catalog.routing(name)) is not None:
+            if (service or catalog.shows(name)) and (rule := catalog.stored_routing(name)):
                 split = split_of(name, rule)
                 if (size := size + len(msgspec.json.encode(split))) > LISTED_BYTES_MAX:
                     return SplitList(splits, has_more=True)
