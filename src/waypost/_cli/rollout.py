@@ -17,9 +17,8 @@ from waypost._cli.split import healthy_by_version
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.durations import format_duration
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import (
-    HOLD_MS_DEFAULT,
-    STEPS_DEFAULT,
     RolloutAction,
     RolloutRequest,
     RolloutStatus,
@@ -80,7 +79,7 @@ def _percentages(text: str) -> tuple[float, ...]:
 @click.option(
     "--steps",
     type=_percentages,
-    default=",".join(f"{step:g}" for step in STEPS_DEFAULT),
+    default=",".join(f"{step:g}" for step in RolloutPlan().steps),
     show_default=True,
     metavar="PERCENTAGES",
     help="The new version's share of the calls in each step.",
@@ -88,7 +87,7 @@ def _percentages(text: str) -> tuple[float, ...]:
 @click.option(
     "--hold",
     type=duration,
-    default=f"{HOLD_MS_DEFAULT // 60_000}m",
+    default=f"{RolloutPlan().hold_ms // 60_000}m",
     show_default=True,
     metavar="DURATION",
     help="The minimum duration of each step.",
@@ -111,8 +110,11 @@ async def start(
     \b
     Exit codes: 0 completed, 5 rolled back or aborted.
     """
-    request = RolloutRequest(name, "start", version, steps, round(hold * 1000))
+    plan = RolloutPlan(steps=steps, hold_ms=round(hold * 1000))
+    request = RolloutRequest(name, "start", version, plan)
     started = await core_of(registry).rollout(request)
+    if started.warning:
+        warn(started.warning)
     with suppress(WaypostError):  # The rollout has started, so a hint must not fail the command.
         registered = await healthy_by_version(registry, name)
         if registered and version not in registered:
@@ -143,7 +145,9 @@ def _add_action(action: RolloutAction, summary: str) -> None:
     @click.argument("name")
     @client_command(f"{action} the rollout of {{name}}")
     async def _(registry: "waypost.Registry", name: str) -> None:
-        _print(await core_of(registry).rollout(RolloutRequest(name, action)))
+        _print(current := await core_of(registry).rollout(RolloutRequest(name, action)))
+        if current.warning:
+            warn(current.warning)
 
 
 _add_action("pause", "Stay at the current step. A bad version is still rolled back.")

@@ -1,17 +1,14 @@
 """The requests that control a rollout, and the status that they return."""
 
-from typing import Final, Literal
+from typing import Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import ACTIVE_STATES, RolloutState
 from waypost._protocol.traffic import TrafficSource
 from waypost.model import ServiceName
-
-STEPS_DEFAULT: Final = (1.0, 10.0, 50.0, 100.0)
-"""The default shares of the new version. The first is small, so a bad version does little harm."""
-HOLD_MS_DEFAULT: Final = 120_000
-"""The default duration of a step. At 200 calls per second, the first step then sees 240 calls."""
 
 RolloutAction = Literal["status", "start", "pause", "resume", "abort"]
 
@@ -22,8 +19,7 @@ class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
     service: ServiceName
     action: RolloutAction
     version: str = ""
-    steps: tuple[float, ...] = STEPS_DEFAULT
-    hold_ms: int = HOLD_MS_DEFAULT
+    plan: RolloutPlan = RolloutPlan()
 
 
 class VersionFigures(msgspec.Struct, frozen=True):
@@ -48,23 +44,27 @@ class VersionFigures(msgspec.Struct, frozen=True):
     unaccounted: float | None = None
 
 
-class RolloutStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a service's latest rollout.
+class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
+    """The state of a service's latest rollout, together with the fields of its plan.
+
+    The names of tenants and the URLs are empty unless the client may operate the service.
 
     Attributes:
         service: The service name.
         version: The version that is being rolled out.
         state: "running", "paused", "completed", "rolled_back" or "aborted".
-        why: The reason for the state, or "" while the rollout is running.
+        why: The reason for the state, or "" while the rollout is running. A verdict also lists
+            the figures that were compared, and those that could not be seen.
         waiting: The reason why a running rollout cannot take its next step, or "".
-        steps: The shares of the new version, in percent.
-        step: The index of the current or last step.
+        warning: A problem that needs an operator's attention, and its fix, or "".
+        step: The index of the current or last step. The version has no share until step 0 begins.
         shares: The current percentage of each version.
         started_ms: The cluster time at which the rollout started, in milliseconds.
-        hold_ms: The minimum duration of each step.
-        hold_left_ms: The rest of that duration in the current step.
-        disputed_by: The identity whose unconfirmed reports have paused the rollout. It is empty
-            unless the client may operate the service.
+        hold_left_ms: The rest of the hold time in the current step.
+        deadline_left_ms: The time until the deadline, or 0 after the rollout has ended.
+        instances_needed: The number of healthy instances that the rollout is waiting for, or 0.
+        disputed_by: The tenant whose contradicted reports have paused the rollout.
+        decided_by: The witnesses whose reports have led to the current step or state.
         new: The calls to the new version, or None after the rollout has ended.
         old: The calls to the old versions, or None after the rollout has ended.
     """
@@ -74,13 +74,15 @@ class RolloutStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: RolloutState
     why: str
     waiting: str = ""
-    steps: tuple[float, ...]
+    warning: str = ""
     step: int
     shares: dict[str, float]
     started_ms: int
-    hold_ms: int
     hold_left_ms: int
+    deadline_left_ms: int = 0
+    instances_needed: int = 0
     disputed_by: str = ""
+    decided_by: tuple[str, ...] = ()
     new: VersionFigures | None = None
     old: VersionFigures | None = None
 
@@ -88,3 +90,7 @@ class RolloutStatus(msgspec.Struct, frozen=True, kw_only=True):
     def is_active(self) -> bool:
         """Whether the rollout has not ended."""
         return self.state in ACTIVE_STATES
+
+    def anonymous(self) -> Self:
+        """Return the status without the names and URLs that only operators may see."""
+        return replace(super().anonymous(), disputed_by="", decided_by=())

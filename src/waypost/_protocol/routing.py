@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
 from waypost.errors import Invalid
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
@@ -33,24 +34,32 @@ class Rollout(msgspec.Struct, frozen=True):
     """The version that is being rolled out."""
     baseline: dict[str, float]
     """The shares of the old versions among themselves, in percent. A rollback restores them."""
-    steps: tuple[float, ...]
-    """The increasing shares of the new version, in percent."""
-    hold_ms: int
-    """The minimum duration of each step."""
+    plan: RolloutPlan = RolloutPlan()
+    """The steps and the limits."""
     step: int = 0
-    """The index of the current step, or of the step at which the rollout ended."""
+    """The index of the current or last step. The version has no share until step 0 begins."""
     state: RolloutState = "running"
     """Whether the rollout is running, is paused, or how it has ended."""
     why: str = ""
     """The reason for the state, or "" while the rollout is running."""
+    warning: str = ""
+    """A problem that was found when the rollout started or ended, and its fix."""
     since_ms: int = 0
     """The cluster time at which the step or the state last changed."""
-    overruled: tuple[str, ...] = ()
-    """The identities whose reports an operator has excluded by resuming the rollout."""
-    disputed_by: str = ""
-    """The identity whose unconfirmed reports have paused the rollout, if any."""
     started_ms: int = 0
     """The cluster time at which the rollout started, which distinguishes it from later ones."""
+    ends_ms: int = 0
+    """The cluster time of the deadline."""
+    old_instances: int = 1
+    """The number of usable instances that the old versions had when the rollout started."""
+    callers: tuple[str, ...] = ()
+    """The tenants that were calling the service before the rollout started."""
+    overruled: tuple[str, ...] = ()
+    """The tenants whose reports an operator has excluded by resuming the rollout."""
+    disputed_by: str = ""
+    """The tenant whose contradicted reports have paused the rollout, if any."""
+    decided_by: tuple[str, ...] = ()
+    """The witnesses whose reports have led to the current step or state."""
 
     @property
     def is_active(self) -> bool:
@@ -62,7 +71,10 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The share of a service's calls that each version receives."""
 
     shares: dict[str, float]
-    """The percentage for each version. They add up to 100, and an unlisted version has 0."""
+    """The percentage for each version. They add up to 100, and an unlisted version has 0.
+
+    After a rollout, only shares of 0 may be left. The unlisted versions then receive the calls.
+    """
     allows_pinning: bool = False
     """Whether the header ``waypost-version`` may select a version, even one without a share."""
     rollout: Rollout | None = None
@@ -71,10 +83,11 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The revision at which the rule was stored."""
 
     def anonymous(self) -> "RoutingRule":
-        """Return the rule without the names of identities, which only operators may see."""
+        """Return the rule without the names and URLs that only operators may see."""
         if self.rollout is None:
             return self
-        return replace(self, rollout=replace(self.rollout, overruled=(), disputed_by=""))
+        rollout = replace(self.rollout, callers=(), overruled=(), disputed_by="", decided_by=())
+        return replace(self, rollout=replace(rollout, plan=rollout.plan.anonymous()))
 
     @property
     def shielded_tenant(self) -> str:
@@ -149,7 +162,7 @@ def rollout_text(rollout: Rollout | None) -> str:
     """Describe a rollout's progress and the reason for its state, or return "" for None."""
     if rollout is None:
         return ""
-    step = f"step {rollout.step + 1} of {len(rollout.steps)}"
+    step = f"step {rollout.step + 1} of {len(rollout.plan.steps)}"
     text = f"rollout of {rollout.version}, {rollout.state.replace('_', ' ')} at {step}"
     return f"{text}: {rollout.why}" if rollout.why else text
 
@@ -163,42 +176,40 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             f"The split is malformed ({error}). Map each version string to a percentage.",
             field="shares",
         ) from None
-    _validate_shares(rule.shares, "shares")
+    if rule.rollout is None or any(rule.shares.values()):
+        _validate_shares(rule.shares, "shares")
     if (rollout := rule.rollout) is not None:
         _validate_names((rollout.version,), "version")
         _validate_names(rollout.overruled, "overruled")
         if rollout.baseline:
             _validate_shares(rollout.baseline, "baseline")
-        _validate_count(rollout.steps, "steps")
-        _validate_percentages(rollout.steps, "steps")
-        if not 0 <= rollout.step < len(rollout.steps) or rollout.hold_ms < 0:
-            raise Invalid(
-                "The rollout has no such step, or a negative hold. Give at least one step.",
-                field="steps",
-            )
+        validate_plan(rollout.plan)
+        if not 0 <= rollout.step < len(rollout.plan.steps):
+            raise Invalid("The rollout has no such step. Use one of its steps.", field="step")
     validate_fields(rule)
     return rule
 
 
 def _validate_shares(shares: dict[str, float], field: str) -> None:
     _validate_names(shares, field)
-    _validate_percentages(shares.values(), field)
+    for value in shares.values():
+        if not 0 <= value <= 100:
+            raise Invalid(
+                f"The share {value:g} is out of range. Use a percentage from 0 to 100.", field=field
+            )
     if abs((total := sum(shares.values())) - 100) > _SUM_TOLERANCE:
         raise Invalid(
             f"The shares add up to {total:g}. Give percentages that add up to 100.", field=field
         )
 
 
-def _validate_percentages(values: Collection[float], field: str) -> None:
-    for value in values:
-        if not 0 <= value <= 100:
-            raise Invalid(
-                f"The share {value:g} is out of range. Use a percentage from 0 to 100.", field=field
-            )
-
-
 def _validate_names(names: Collection[str], field: str) -> None:
-    _validate_count(names, field)
+    if len(names) > RULE_ITEMS_MAX:
+        raise Invalid(
+            f"The field {field} has {len(names)} entries, but the limit is {RULE_ITEMS_MAX}. "
+            "Shorten it.",
+            field=field,
+        )
     for name in names:
         if len(name) > TEXT_CHARS_MAX or not name.isprintable():
             raise Invalid(
@@ -206,12 +217,3 @@ def _validate_names(names: Collection[str], field: str) -> None:
                 f"{TEXT_CHARS_MAX} printable characters.",
                 field=field,
             )
-
-
-def _validate_count(items: Collection[object], field: str) -> None:
-    if len(items) > RULE_ITEMS_MAX:
-        raise Invalid(
-            f"The field {field} has {len(items)} entries, but the limit is {RULE_ITEMS_MAX}. "
-            "Shorten it.",
-            field=field,
-        )

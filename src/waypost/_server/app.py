@@ -160,7 +160,9 @@ def build_features(
         workload_logins=WorkloadLogins(registry, issuers),
         former_owners=FormerOwners(node),
         routing=routing,
-        rollouts=RolloutOperations(node, routing, RolloutController(node, routing, traffic)),
+        rollouts=RolloutOperations(
+            node, routing, RolloutController(node, routing, traffic), traffic.store
+        ),
         traffic=traffic,
         addresses=addresses,
         attempts=AttemptReports(traffic, addresses),

@@ -19,6 +19,7 @@ from waypost._client.connect import connect
 from waypost._client.registry import Registry, core_of
 from waypost._client.service import Service
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest
 from waypost.errors import Unavailable
 
@@ -255,7 +256,7 @@ class _Scenario:
         began = time.monotonic()
         steps = ",".join(f"{step:g}" for step in STEPS)
         screen.narrate(f"waypost rollout {SERVICE} --to {FAULTY} --steps {steps}")
-        request = RolloutRequest(SERVICE, "start", FAULTY, STEPS)
+        request = RolloutRequest(SERVICE, "start", FAULTY, RolloutPlan(steps=STEPS))
         status = await core_of(self._registry).rollout(request)
         faulty = await self._add_provider("hello-4", FAULTY)
         async with aclosing(follow(self._registry, status)) as statuses:

@@ -4,22 +4,18 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from waypost._protocol.rollouts import HOLD_MS_DEFAULT, STEPS_DEFAULT, RolloutRequest
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.rollouts import RolloutRequest
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response
-from waypost._server.features.traffic.rollouts.operations import HOLD_MS_MAX
 
 
-class RolloutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The new version, its increasing shares in percent, and the duration of each step."""
+class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The new version, and the steps and limits of its rollout."""
 
     version: Annotated[str, msgspec.Meta(min_length=1)]
     """The version to roll out."""
-    steps: tuple[float, ...] = STEPS_DEFAULT
-    """The share of the new version in each step, in percent."""
-    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=HOLD_MS_MAX)] = HOLD_MS_DEFAULT
-    """The minimum duration of each step, in milliseconds."""
 
 
 class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,9 +29,8 @@ async def get_rollout(call: Call) -> Response:
 
 
 async def start_rollout(call: Call, body: RolloutBody) -> Response:
-    return await _respond(
-        call, RolloutRequest(call.service, "start", body.version, body.steps, body.hold_ms)
-    )
+    plan = RolloutPlan(**{name: getattr(body, name) for name in RolloutPlan.__struct_fields__})
+    return await _respond(call, RolloutRequest(call.service, "start", body.version, plan))
 
 
 async def control_rollout(call: Call, body: ActionBody) -> Response:

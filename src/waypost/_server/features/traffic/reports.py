@@ -58,11 +58,10 @@ _REQUESTS_MAX: Final = 10**8
 _RESCAN_S: Final = 0.001
 """The pause per instance between two scans for a service's versions. A scan takes 0.1% of it."""
 
-OnCounts = Callable[[str, ServiceName, dict[str, Counts], TrafficSource], None]
-"""A callback that receives an identity, a service, the attempts by version and their source.
+OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource], None]
+"""A callback that receives an identity, a service, the attempts by instance and their source.
 
-The counts are uncapped, exclude pinned calls, and must not be changed. The identity is "" for a
-client without a token.
+The counts are uncapped, and must not be changed. The identity is "" for a client without a token.
 """
 
 
@@ -226,15 +225,12 @@ class Traffic:
         for name, rows in report.services.items():
             if not rows:
                 continue
-            by_version, has_pinned = _by_version(rows), False
+            by_version = _by_version(rows)
             for row in rows:
-                has_pinned |= row.is_pinned
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
             self.store.add(reporter, name, rows, by_version, period)
-            if has_pinned:
-                by_version = _by_version([row for row in rows if not row.is_pinned])
             for callback in self.on_counts:
-                callback(reporter.identity, name, by_version, reporter.source)
+                callback(reporter.identity, name, rows, reporter.source)
             size += 2 * len(by_version)
         # A provider cannot know how a call has ended for its consumer.
         for name, calls in report.calls.items() if reporter.source != "provider" else ():

@@ -1,5 +1,12 @@
 """Rollouts, which move a service's traffic to a new version in steps.
 
-``operations`` handles an operator's requests. ``controller`` passes the traffic reports to
-``progress``, which decides on the next step with the statistical tests in ``comparison``.
+``operations`` handles an operator's requests, and ``controller`` connects the other modules to a
+node. Those modules perform no I/O:
+
+- ``progress`` decides on the next step, and ``transitions`` builds the routing rule for it.
+- ``fleet`` follows the instances, and ``observation`` measures the time that reports cover.
+- ``witnesses`` decides whose reports count.
+- ``comparison`` compares the versions for one reporter, with the statistics in ``evidence``.
+- ``verdicts`` describes the decisions.
+- ``cleanup`` updates the rule after the rollout has ended.
 """

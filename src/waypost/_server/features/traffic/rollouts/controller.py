@@ -7,23 +7,30 @@ on the rule's revision, so it cannot undo an operator's request or the write of 
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextvars import Context
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
+from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import Counts, TrafficSource
-from waypost._server.catalog.rows import by_version, unpack
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.traffic import InstanceCounts, TrafficSource
+from waypost._server.catalog.permissions import may
+from waypost._server.catalog.rows import unpack
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.progress import Progress, status_of
+from waypost._server.features.traffic.rollouts.cleanup import Cleanup
+from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import WaypostError
-from waypost.model import ServiceName, is_resolvable
+from waypost.model import Revision, ServiceName
 
 log = logging.getLogger("waypost.server")
 
@@ -31,12 +38,22 @@ DECIDE_NS: Final = 1_000_000_000
 """The interval between decisions. Reports from other nodes arrive at about the same interval."""
 
 
+class _Ended(NamedTuple):
+    cleanup: Cleanup
+    revision: Revision | None
+    usable: Counter[str]
+    """The usable instances of each version at ``revision``."""
+
+
 class RolloutController:
-    """Evaluates the active rollouts on one node."""
+    """Evaluates the rollouts on one node."""
 
     def __init__(self, node: Node, routing: RoutingOperations, traffic: Traffic) -> None:
         self._node, self._routing = node, routing
         self._active: dict[ServiceName, Progress] = {}
+        self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
+        """The instances of each service with an active rollout, and their revision."""
+        self._ended: dict[ServiceName, _Ended] = {}
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being made."""
@@ -55,68 +72,88 @@ class RolloutController:
             return status_of(service, rule, self.now_ms)
         return progress.status(service, self.now_ms)
 
+    def scan(self, service: ServiceName) -> Steps[Fleet]:
+        """Return the current instances of a service."""
+        fleet = Fleet()
+        for batch in batches(self._node.catalog.rows(service)):
+            fleet.add(map(unpack, batch))
+            yield
+        return fleet
+
     def _progress_of(self, service: ServiceName) -> Progress | None:
         """Return the progress for a service's current rule, or None without an active rollout."""
         rule, progress = self._node.catalog.routing_rules.get(service), self._active.get(service)
         if rule is None or rule.rollout is None or not rule.rollout.is_active:
             self._active.pop(service, None)
+            self._fleets.pop(service, None)
             return None
-        if progress is None or progress.rollout.started_ms != rule.rollout.started_ms:
-            progress = self._active[service] = Progress(rule, self.now_ms)
+        if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
+            may_operate = partial(self._may_operate, service)
+            progress = self._active[service] = Progress(rule, self.now_ms, may_operate)
         elif progress.rollout is not rule.rollout:
             progress.follow(rule)
         return progress
+
+    def _may_operate(self, service: ServiceName, name: str) -> bool:
+        identities = self._node.catalog.identities
+        if not identities.is_enforced:
+            return True
+        identity = identities.by_name.get(name)
+        return identity is not None and may(identity, SetRouting(service, None))
 
     def _add(
         self,
         identity: str,
         service: ServiceName,
-        counts: Mapping[str, Counts],
+        rows: Sequence[InstanceCounts],
         source: TrafficSource,
     ) -> None:
         if (progress := self._progress_of(service)) is not None:
-            progress.add(identity or ANYONE, counts, source)
+            progress.add(identity or ANYONE, rows, source)
 
     def _tick(self) -> None:
         node = self._node
-        if self._due_ns is not None and node.clock() >= self._due_ns:
+        # A node without a quorum misses reports and instances, which must not count as a stall.
+        if self._due_ns is not None and node.clock() >= self._due_ns and not node.is_cut_off:
             self._due_ns = None
             scheduler().run(self._decide_all())
 
     def _decide_all(self) -> Iterator[None]:
         try:
-            for service in [*(self._node.catalog.routing_rules | self._active)]:
+            for service in [*(self._node.catalog.routing_rules | self._active | self._ended)]:
                 yield
-                if (progress := self._progress_of(service)) is None:
-                    continue
-                usable, healthy = yield from self._versions_of(service)
-                if self._progress_of(service) is progress:
-                    self._decide(service, progress, usable, healthy)
+                if (progress := self._progress_of(service)) is not None:
+                    self._ended.pop(service, None)
+                    yield from self._decide(service, progress)
+                else:
+                    yield from self._clean_up(service)
         finally:
             self._due_ns = self._node.clock() + DECIDE_NS
 
-    def _versions_of(self, service: ServiceName) -> Steps[tuple[set[str], set[str]]]:
-        """Return the versions with a usable instance, and those with one that is not suspect."""
-        usable, healthy = set[str](), set[str]()
-        for batch in batches(self._node.catalog.rows(service)):
-            for version, rows in by_version(batch).items():
-                for record in filter(is_resolvable, map(unpack, rows)):
-                    usable.add(version)
-                    if not record.suspect:
-                        healthy.add(version)
-                        break
-            yield
-        return usable, healthy
+    def _decide(self, service: ServiceName, progress: Progress) -> Steps[None]:
+        revision, scanned = self._node.catalog.service_revision(service), self._fleets.get(service)
+        if scanned is None or scanned[0] != revision:
+            scanned = revision, (yield from self.scan(service))
+        if self._progress_of(service) is progress:
+            self._fleets[service] = scanned
+            self._write(service, progress.decide(self.now_ms, scanned[1]))
 
-    def _decide(
-        self, service: ServiceName, progress: Progress, usable: set[str], healthy: set[str]
-    ) -> None:
-        node, rollout = self._node, progress.rollout
-        rule = progress.decide(
-            self.now_ms,
-            has_instance=rollout.version in usable,
-            is_confirmed=rollout.version in healthy and not healthy.isdisjoint(rollout.baseline),
+    def _clean_up(self, service: ServiceName) -> Steps[None]:
+        node, ended = self._node, self._ended.pop(service, None)
+        rule, revision = (
+            node.catalog.routing_rules.get(service),
+            node.catalog.service_revision(service),
         )
+        if rule is None or rule.rollout is None or not (rule.shares and node.is_coordinator):
+            return
+        if ended is None or ended.revision != revision:
+            fleet = yield from self.scan(service)
+            ended = _Ended(Cleanup() if ended is None else ended.cleanup, revision, fleet.usable)
+        self._ended[service] = ended
+        self._write(service, ended.cleanup.decide(rule, ended.usable, self.now_ms))
+
+    def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
+        node = self._node
         if rule and node.is_coordinator and not node.is_stopping and service not in self._writing:
             # The empty context has no principal, so the node itself is the author.
             self._writing[service] = asyncio.create_task(
@@ -125,13 +162,19 @@ class RolloutController:
 
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
         assert rule.rollout is not None
+        was_active = service in self._active
         try:
             await self._routing.write(service, rule, rule.revision)
         except WaypostError as error:  # The next decision is made on the current rule.
             log.warning("Cannot update the rollout of %s: %s", service, error)
         else:
-            if rule.rollout.state in ("rolled_back", "paused"):
+            if was_active and rule.rollout.state in ("rolled_back", "paused"):
                 state = rule.rollout.state.replace("_", " ")
                 log.warning("The rollout of %s was %s. %s", service, state, rule.rollout.why)
         finally:
             del self._writing[service]
+
+
+def _attempt_of(rollout: Rollout) -> tuple[int, int]:
+    """Return a key that changes when a rollout starts or resumes, which discards the evidence."""
+    return rollout.started_ms, rollout.ends_ms

@@ -1,26 +1,31 @@
-"""Decide when a rollout takes its next step, waits or rolls back.
+"""Decide when a rollout takes its next step, waits, pauses or rolls back.
 
-Every function here returns a new routing rule, and the caller writes it. The rule holds everything
-that must survive a restart. A node that starts during a rollout only has to collect new evidence.
+Only evidence moves a rollout forward. If the evidence stays away, the rollout fails.
+
+A decision is a new routing rule, which the caller writes. The rule holds everything that must
+survive a restart. A node that starts during a rollout collects new evidence, and holds the step
+again.
 """
 
-from collections.abc import Mapping
-from math import ceil
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures
-from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
-from waypost._protocol.statuses import UNKNOWN
-from waypost._protocol.traffic import OVERDUE_S, REPORT_S, Counts, TrafficSource, upper_bound_s
-from waypost._server.features.traffic.rollouts.comparison import (
-    Comparison,
-    Finding,
-    ProviderComparison,
-    parties_of,
-    total_of,
+from waypost._protocol.durations import format_duration
+from waypost._protocol.rollouts import RolloutStatus
+from waypost._protocol.routing import RoutingRule
+from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._server.features.traffic.rollouts import verdicts
+from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler, count_of
+from waypost._server.features.traffic.rollouts.observation import COVERED_MS_MAX, Observation
+from waypost._server.features.traffic.rollouts.transitions import (
+    at_step,
+    in_state,
+    instances_needed,
+    within_capacity,
 )
+from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Finding, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 
 CALLS_MIN: Final = 50
@@ -28,49 +33,34 @@ CALLS_MIN: Final = 50
 
 A version that fails a fifth of its calls is very unlikely to look good for this many calls.
 """
+OLD_CALLS_MIN: Final = 10
+"""The number of calls to the old version in each step. Fewer cannot reveal an overload."""
 WITNESS_CALLS_PER_S: Final = 5 / 60
-"""The rate of calls to the new version from which other consumers must confirm a fault.
+"""The rate of calls to the new version from which other callers can contradict a tenant.
 
 At a lower rate, a bad version would stay for minutes before they could see the fault.
 """
-LOST_MS: Final = 60_000
-"""How long the new version may be without its healthy instances. A restart takes less time."""
-_HEARD_ALL_S: Final = 2 * REPORT_S
+DISPUTE_MS_MAX: Final = 30_000
+"""How long a tenant's calls may keep failing while other callers are asked for their evidence."""
+RESTARTS_MAX: Final = 3
+"""The restarts that fail a version. One or two can be the fault of a machine."""
+RESTARTED_SHARE_MAX: Final = 0.25
+"""The same as a share of the instances, because a large fleet always has some restarts."""
+CHECK_FAILURES_MAX: Final = 3
+"""The consecutive failures of the external check that fail a version. One can be a timeout."""
+BROKEN_SHARE: Final = 0.5
+"""The share of failed calls from which a version is worse than an overloaded old version."""
+_HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000)
 """The time after which every active consumer has reported, even if a report was delayed."""
-_PASSED: Final = "Every step passed."
-_PASSED_UNTIMED: Final = f"{_PASSED} The latency was not compared, because no source reports it."
-_UNREPORTED: Final = (
-    "No consumer or provider reports traffic. Call the service from Python or through xDS, add the "
-    "server hook to its providers, or pass a gateway's access log to 'waypost report'."
-)
-_UNCONFIRMED: Final = "The old or the new version has only suspect or unhealthy instances."
-_DISPUTED: Final = (
-    "One consumer reports that the new version is worse, but the others do not. Resume the "
-    "rollout to ignore that consumer, or abort it."
-)
+_TICK_MS_MAX: Final = 3_000
+"""The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
 
 
-def at_step(rule: RoutingRule, rollout: Rollout, step: int, now_ms: int) -> RoutingRule:
-    """Return the rule for a step. A share of 100 leaves nothing to compare, so it is final."""
-    share = rollout.steps[step]
-    shares = {old: part * (100 - share) / 100 for old, part in rollout.baseline.items()}
-    rule = replace(
-        rule,
-        shares=shares | {rollout.version: share},
-        rollout=replace(rollout, step=step, since_ms=now_ms),
-    )
-    return in_state(rule, "completed", _PASSED, now_ms) if share == 100 else rule
-
-
-def in_state(
-    rule: RoutingRule, state: RolloutState, why: str, now_ms: int, disputed_by: str = ""
-) -> RoutingRule:
-    """Return the rule with its rollout in another state. A failure restores the old shares."""
-    assert rule.rollout is not None
-    rollout = replace(rule.rollout, state=state, why=why, since_ms=now_ms, disputed_by=disputed_by)
-    if state in ("rolled_back", "aborted"):
-        rule = replace(rule, shares=rollout.baseline | {rollout.version: 0.0})
-    return replace(rule, rollout=rollout)
+class _Failure(NamedTuple):
+    why: str
+    witnesses: tuple[str, ...] = ()
+    is_broken: bool = False
+    """Whether the version cannot be left with any calls, even if the old one has shrunk."""
 
 
 class _Step:
@@ -80,207 +70,297 @@ class _Step:
         self.called, self.served = Sums(is_counter=True), Sums(is_counter=True)
 
     def add(self, counts: Counts, source: TrafficSource) -> None:
-        if counts.requests or counts.overdue:
-            (self.served if source == "provider" else self.called).add_counts(counts, source)
+        (self.served if source == "provider" else self.called).add_counts(counts, source)
 
     def merged(self) -> Sums:
         return merge(self.called, self.served)
 
 
 class Progress:
-    """One node's observations of an active rollout.
+    """One node's observations of an active rollout, since it started or was last resumed."""
 
-    The consumers' side and the providers have separate evidence, so that no call counts twice.
-    Either side can prove a fault, and neither can refute the other: a provider never sees a refused
-    connection, and a consumer never sees the calls of those that do not report.
-    """
-
-    def __init__(self, rule: RoutingRule, now_ms: int) -> None:
-        assert rule.rollout is not None
-        self._rule, self.rollout = rule, rule.rollout
+    def __init__(self, rule: RoutingRule, now_ms: int, may_operate: Callable[[str], bool]) -> None:
+        """``may_operate`` returns True for the identities that could set the split themselves."""
+        rollout = rule.rollout
+        assert rollout is not None
+        self._rule, self.rollout = rule, rollout
+        self._decided_ms = now_ms
         self._began_ms = now_ms
-        self._comparison = Comparison()
-        self._providers = ProviderComparison()
+        """The time from which this node has compared calls."""
+        self._fleet, self._sampler = Fleet(), Sampler(rollout)
+        self._witnesses, self._observation = Witnesses(rollout, may_operate), Observation()
+        self._restarts = Restarts([rollout.version]), Restarts(rollout.baseline)
         self._new, self._old = _Step(), _Step()
-        self._healthy_ms: int | None = None
-        """The last time at which the new version had a healthy instance."""
-        self._waiting = ""
+        self._absent_ms = 0
+        """The time since the new version last had a usable instance."""
+        self._accused_ms: int | None = None
+        """The time at which one tenant proved a fault that no other witness has confirmed."""
+        self._has_strangers = False
+        """Whether a consumer has reported that is not heard, or is not credible."""
+        self._check_failures, self._check_failure = 0, ""
+        self._is_checked = False
+        """Whether the latest external check has passed, and belongs to this step."""
+        self._waiting, self._needed = "", 0
+
+    @property
+    def share(self) -> float:
+        """The new version's share in percent, which is 0 until the first step begins."""
+        return self._rule.shares[self.rollout.version]
 
     def follow(self, rule: RoutingRule) -> None:
         """Continue with a later rule of the same rollout."""
         assert rule.rollout is not None
-        if rule.rollout.step != self.rollout.step:
-            self._comparison.begin_step()
-            self._providers.begin_step()
-            self._new, self._old = _Step(), _Step()
-        self._comparison.forget(rule.rollout.overruled)
-        self._rule, self.rollout, self._waiting = rule, rule.rollout, ""
+        if not self.share:
+            self._began_ms = self._decided_ms
+        is_next_step = rule.rollout.step != self.rollout.step
+        self._rule, self.rollout, self._waiting, self._needed = rule, rule.rollout, "", 0
+        if is_next_step:
+            self._witnesses.begin_step()
+            self._witnesses.count_again()
+            self._observation.hold_again()
+            self._new, self._old, self._is_checked = _Step(), _Step(), False
 
-    def add(
-        self, identity: str, by_version: Mapping[str, Counts], source: TrafficSource = "python"
-    ) -> None:
+    def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
         """Add a report."""
-        rollout, is_provider = self.rollout, source == "provider"
-        if is_provider or not any(party in rollout.overruled for party in parties_of(identity)):
-            new = by_version.get(rollout.version) or Counts()
-            old = total_of(by_version[each] for each in by_version if each in rollout.baseline)
-            if is_provider:
-                self._providers.add_served(new, old)
-            else:
-                self._comparison.add(identity, new, old)
-            self._new.add(new, source)
-            self._old.add(old, source)
+        rollout, witnesses, now_ms = self.rollout, self._witnesses, self._decided_ms
+        rows = [
+            row
+            for row in rows
+            if (row.version == rollout.version or row.version in rollout.baseline)
+            and not row.is_pinned
+        ]
+        if not (rows and self.share):
+            return
+        is_provider = source == "provider"
+        is_heard = is_provider or witnesses.hears(identity)
+        is_believed = is_provider or (is_heard and witnesses.is_credible(identity))
+        self._has_strangers |= not is_believed
+        if not is_heard:
+            return
+        samples = self._sampler.samples(rows, self._fleet, now_ms, is_provider=is_provider)
+        for each in samples:
+            (self._new if each.is_new else self._old).add(each.counts, source)
+        if is_provider:
+            witnesses.add_served(samples, self.share)
+        else:
+            witnesses.add_called(identity, samples)
+        if is_believed:
+            self._sampler.count(rows, now_ms, is_provider=is_provider)
+            if not (is_provider and rollout.plan.witnesses):
+                self._observation.add(samples, self.share)
 
-    def decide(self, now_ms: int, *, has_instance: bool, is_confirmed: bool) -> RoutingRule | None:
+    def note_check(self, failure: str) -> None:
+        """Add a result of the external check: the reason why it failed, or "" if it passed."""
+        self._check_failures = self._check_failures + 1 if failure else 0
+        self._check_failure, self._is_checked = failure, not failure
+
+    def decide(self, now_ms: int, fleet: Fleet) -> RoutingRule | None:
         """Return the rule that should replace the current one, or None to keep it.
 
-        Call this method about once a second. ``has_instance`` states whether the new version has
-        a usable instance. ``is_confirmed`` states whether both the new version and an old one have
-        a healthy instance that is not suspect.
+        Call this method about once a second, with the service's current instances. Pass the same
+        object for as long as they do not change.
         """
-        rule, rollout, elapsed_s = self._rule, self.rollout, (now_ms - self._began_ms) / 1000
-        self._comparison.update(elapsed_s)
-        self._providers.update(elapsed_s)
-        finding = self._comparison.finding()
-        if finding is not None and self._is_decisive(finding, elapsed_s):
-            why = _describe(finding, rollout.version, self._new.called, self._old.called)
-            return in_state(rule, "rolled_back", why, now_ms)
-        if (admitted := self._providers.finding()) is not None:
-            why = _describe(admitted, rollout.version, self._new.served, self._old.served)
-            return in_state(rule, "rolled_back", why, now_ms)
-        if has_instance:
-            self._healthy_ms = now_ms
-        if not is_confirmed:
-            # The old version may be dead, and any version looks good in comparison with that.
-            self._comparison.begin_step()
-            self._providers.begin_step()
+        self._observe(now_ms, fleet)
+        rule, rollout, finding = self._rule, self.rollout, self._witnesses.finding
+        accuser = None if finding is None else finding.only_tenant
+        if failure := self._fault(now_ms) or self._timeout(now_ms):
+            return self._failed(failure, now_ms)
+        if accuser and not rollout.disputed_by and self._is_contradicted(accuser, now_ms):
+            witnesses = accuser, *self._witnesses.in_favor(without=accuser)
+            return in_state(rule, "paused", verdicts.DISPUTED, now_ms, witnesses, accuser)
         if rollout.state != "running":
             return None
-        if self._healthy_ms is not None and now_ms - self._healthy_ms >= LOST_MS:
-            why = f"Version {rollout.version} had no healthy instance for {LOST_MS // 1000} s."
-            return in_state(rule, "rolled_back", why, now_ms)
-        accuser = None if finding is None else finding.only_identity
-        # Name the whole tenant if possible, or its subjects could pause the rollout in turn.
-        for party in reversed(parties_of(accuser)) if accuser else ():
-            if self._comparison.compared(without=party) >= CALLS_MIN:
-                return in_state(rule, "paused", _DISPUTED, now_ms, party)
-        is_held = now_ms - rollout.since_ms >= rollout.hold_ms
-        self._waiting = self._obstacle(finding, elapsed_s, has_instance, is_held)
-        if has_instance and not is_confirmed:
-            self._waiting = _UNCONFIRMED
-        if self._waiting or not is_held:
+        self._needed = 0
+        self._waiting = self._obstacle()
+        if self._waiting or (self.share and self._observation.held_ms < rollout.plan.hold_ms):
             return None
-        if rollout.step + 1 == len(rollout.steps):
-            rule = in_state(rule, "completed", _PASSED, now_ms)
-        else:
-            rule = at_step(rule, rollout, rollout.step + 1, now_ms)
-        is_timed = any(self._new.merged().latency) and any(self._old.merged().latency)
-        if rule.rollout and rule.rollout.state == "completed" and not is_timed:
-            return in_state(rule, "completed", _PASSED_UNTIMED, now_ms)
-        return rule
+        if not self.share:
+            return at_step(rule, 0, now_ms)
+        if rollout.step + 1 < len(rollout.plan.steps):
+            return at_step(rule, rollout.step + 1, now_ms, self._witnesses.in_favor())
+        why = f"Every step passed. {self._coverage()}"
+        return in_state(rule, "completed", why, now_ms, self._witnesses.in_favor())
 
     def status(self, service: str, now_ms: int) -> RolloutStatus:
         """Return the rollout with the figures of its current step."""
+        rollout, observation = self.rollout, self._observation
+        held_ms = observation.held_ms + observation.pending_ms * (not self._waiting)
+        warning = "" if observation.has_reports else rollout.warning
         return replace(
-            status_of(service, self._rule, now_ms),
+            verdicts.status_of(service, self._rule, now_ms),
             waiting=self._waiting,
-            new=_figures(self._new.merged()),
-            old=_figures(self._old.merged()),
+            warning=self._blind_spot() if observation.blind_ms >= COVERED_MS_MAX else warning,
+            hold_left_ms=max(0, rollout.plan.hold_ms - held_ms) * (rollout.state == "running"),
+            instances_needed=self._needed,
+            new=verdicts.figures_of(self._new.merged()),
+            old=verdicts.figures_of(self._old.merged()),
         )
 
-    def _is_decisive(self, finding: Finding, elapsed_s: float) -> bool:
-        """Return True if several tenants support a finding, or no other one can test it."""
-        if finding.only_identity is None:
-            return True
-        if elapsed_s < _HEARD_ALL_S:
-            return False
-        others_per_s = self._comparison.calls(without=finding.only_identity) / elapsed_s
-        return others_per_s * self.rollout.steps[self.rollout.step] / 100 < WITNESS_CALLS_PER_S
+    # Observations
 
-    def _obstacle(
-        self, finding: Finding | None, elapsed_s: float, has_instance: bool, is_held: bool
-    ) -> str:
-        """Return the reason why the next step cannot begin, apart from the hold time, or ""."""
-        version, share = self.rollout.version, self.rollout.steps[self.rollout.step]
-        sides = self._comparison, self._providers
-        if not has_instance:
-            return f"Version {version} has no healthy instance."
-        if finding is not None:
-            return f"One consumer reports that {version} is worse. Checking whether others agree."
-        if not any(side.calls() for side in sides) and elapsed_s >= _HEARD_ALL_S:
-            return _UNREPORTED
-        if not is_held:
-            return ""
-        compared = max(self._comparison.compared(), self._providers.routed(share))
-        new = self._new.merged()
-        if new.requests >= CALLS_MIN and not self._old.merged().requests:
-            return f"No calls to the old version are reported, so {version} cannot be compared."
-        if compared < CALLS_MIN <= new.errors:
-            return f"Both versions fail most calls, so {version} cannot be compared yet."
-        if compared < CALLS_MIN:
-            return f"Too little traffic: {version} has served {compared} of {CALLS_MIN} calls."
-        if any(side.is_doubtful for side in sides):
-            return f"Version {version} may be worse. Waiting for more calls."
+    def _observe(self, now_ms: int, fleet: Fleet) -> None:
+        rollout, elapsed_ms = self.rollout, min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
+        self._decided_ms = now_ms
+        if fleet is not self._fleet:
+            self._fleet, (new, old), before = fleet, self._restarts, self._restarts[0].count
+            self._sampler.retain(fleet, new.observe(fleet, now_ms))
+            old.observe(fleet, now_ms)
+            if new.count > before and self._excess_restarts() >= 1 / RESTARTS_MAX:
+                self._observation.hold_again()
+        has_instance = fleet.usable[rollout.version] > 0
+        self._absent_ms = 0 if has_instance else self._absent_ms + elapsed_ms
+        is_healthy = not self._shortage(rollout.step)
+        if self.share and has_instance:
+            self._observation.advance(elapsed_ms, is_healthy=is_healthy)
+        self._witnesses.update((now_ms - self._began_ms) / 1000)
+        # A report that arrives early in a step has calls from the step before. And if the old
+        # version may be dead, any version looks good in comparison with it.
+        is_early = rollout.step and now_ms - rollout.since_ms < REPORT_S * 1000
+        if is_early or not (is_healthy and has_instance):
+            self._witnesses.count_again()
+        if self._witnesses.finding is None:
+            self._accused_ms = None
+        elif self._accused_ms is None:
+            self._accused_ms = now_ms
+
+    def _excess_restarts(self) -> float:
+        """Return the restarts that the old version's do not explain, relative to their limit."""
+        new, old = self._restarts
+        # Twice the old version's rate is allowed, because the counts are small and noisy.
+        excess = new.count - 2 * old.count * new.instances / old.instances
+        return excess / max(RESTARTS_MAX, RESTARTED_SHARE_MAX * new.instances)
+
+    def _blind_spot(self) -> str:
+        """Return the reason why the versions are not being compared, and the fix."""
+        observation, rollout = self._observation, self.rollout
+        if not count_of(rollout.baseline, self._fleet.usable):
+            return "The old version has no healthy instance. Start it again."
+        if observation.is_new_silent:
+            return verdicts.one_sided(f"version {rollout.version}")
+        if observation.is_old_silent:
+            return verdicts.one_sided("the old version")
+        if rollout.plan.witnesses:
+            return verdicts.UNWITNESSED
+        return verdicts.UNCONFIRMED if self._has_strangers else verdicts.UNREPORTED
+
+    def _coverage(self) -> str:
+        return verdicts.coverage(self.rollout.plan, self._witnesses.comparisons, self._new.merged())
+
+    # Failures
+
+    def _fault(self, now_ms: int) -> _Failure | None:
+        """Return the proof that the new version is worse, if there is one."""
+        version, finding = self.rollout.version, self._witnesses.finding
+        if finding is not None and self._is_decisive(finding, now_ms):
+            is_served = finding.witnesses[0] == PROVIDERS
+            new, old = (
+                each.served if is_served else each.called for each in (self._new, self._old)
+            )
+            why = f"{verdicts.describe(finding.signal, version, new, old)} {self._coverage()}"
+            failed = new.errors + new.client_errors + new.overdue
+            return _Failure(why, finding.witnesses, failed >= BROKEN_SHARE * new.requests > 0)
+        if self._excess_restarts() >= 1:
+            new_count, old_count = (each.count for each in self._restarts)
+            return _Failure(
+                f"The instances of version {version} restarted or failed their health checks "
+                f"{new_count} times, against {old_count} for the old version. Check their logs.",
+                is_broken=True,
+            )
+        if self._check_failures >= CHECK_FAILURES_MAX:
+            why = f"The external check failed {self._check_failures} times in a row."
+            return _Failure(f"{why} {self._check_failure}")
+        return None
+
+    def _timeout(self, now_ms: int) -> _Failure | None:
+        """Return the failure of a rollout that has lacked evidence for too long, if it has."""
+        rollout, timeout_ms = self.rollout, self.rollout.plan.stall_timeout_ms
+        timeout = format_duration(timeout_ms * 10**6)
+        if self._absent_ms >= timeout_ms:
+            return _Failure(
+                f"Version {rollout.version} had no healthy instance for {timeout}. Check its log "
+                "and the spelling of the version. If it starts slowly, raise --stall-timeout."
+            )
+        if self._observation.blind_ms >= timeout_ms:
+            return _Failure(f"Nothing was measured for {timeout}. {self._blind_spot()}")
+        if now_ms >= rollout.ends_ms:
+            last = self._waiting or ("It was paused." if rollout.state == "paused" else "")
+            allowed = format_duration(rollout.plan.allowed_ms * 10**6)
+            return _Failure(f"The rollout missed its deadline of {allowed}. {last}".strip())
+        return None
+
+    def _failed(self, failure: _Failure, now_ms: int) -> RoutingRule | None:
+        rule, rollout = self._rule, self.rollout
+        if rollout.plan.on_failure == "pause":
+            paused = in_state(rule, "paused", failure.why, now_ms, failure.witnesses)
+            return paused if rollout.state == "running" else None
+        returned = in_state(rule, "rolled_back", failure.why, now_ms, failure.witnesses)
+        return within_capacity(returned, 0 if failure.is_broken else self.share, self._fleet.usable)
+
+    def _is_decisive(self, finding: Finding, now_ms: int) -> bool:
+        """Return True if several witnesses support a finding, or no other caller can test it."""
+        if (tenant := finding.only_tenant) is None:
+            return True
+        if tenant == self.rollout.disputed_by or now_ms - self._began_ms < _HEARD_ALL_MS:
+            return False
+        _, calls = self._witnesses.contradicting(tenant)
+        calls_per_s = calls / (now_ms - self._began_ms) * 1000
+        return calls_per_s * self.share / 100 < WITNESS_CALLS_PER_S
+
+    def _is_contradicted(self, tenant: str, now_ms: int) -> bool:
+        good, _ = self._witnesses.contradicting(tenant)
+        is_late = now_ms - (self._accused_ms or now_ms) >= DISPUTE_MS_MAX
+        return is_late or (good >= CALLS_MIN and not self._witnesses.others_doubt(tenant))
+
+    # Waiting
+
+    def _shortage(self, step: int) -> str:
+        """Return the instances that a step lacks, or ""."""
+        rollout, fleet = self.rollout, self._fleet
+        version, needed = rollout.version, instances_needed(rollout, step)
+        if (healthy := fleet.healthy[version]) < needed:
+            self._needed = needed
+            if needed == 1:
+                return f"Version {version} has no healthy instance."
+            return (
+                f"Version {version} needs {needed} healthy instances for "
+                f"{rollout.plan.steps[step]:g}% of the calls, but has {healthy}. Start more, or "
+                "use --instances if it needs fewer than the old version."
+            )
+        if not count_of(rollout.baseline, fleet.healthy):
+            return "The old version has only suspect or unhealthy instances, or none."
         return ""
 
+    def _obstacle(self) -> str:
+        """Return the reason why the next step cannot begin, apart from the hold time, or ""."""
+        rollout, witnesses = self.rollout, self._witnesses
+        version, plan = rollout.version, rollout.plan
+        if (shortage := self._shortage(rollout.step)) or not self.share:
+            return shortage
+        if witnesses.finding is not None:
+            return f"One tenant reports that {version} is worse. Checking whether others agree."
+        if self._observation.blind_ms >= _HEARD_ALL_MS + _TICK_MS_MAX:
+            return self._blind_spot()
+        if self._observation.held_ms < plan.hold_ms:
+            return ""
+        if lack := self._lack_of_calls():
+            return lack
+        if witnesses.is_doubtful:
+            return f"Version {version} may be worse. Waiting for more calls."
+        if rollout.step + 1 < len(plan.steps):
+            if shortage := self._shortage(rollout.step + 1):
+                return shortage
+        elif witnesses.is_warming_up:
+            return f"Version {version} is slower, but may still be warming up."
+        if plan.check_url and not self._is_checked:
+            return f"Waiting for the external check to pass. {self._check_failure}".strip()
+        return ""
 
-def _describe(finding: Finding, version: str, new: Sums, old: Sums) -> str:
-    """Return the reason for a rollback, with the figures of the side that has proved the fault."""
-    if finding.signal == "errors":
-        why = (
-            f"Version {version} fails more often than the old version. In this step, "
-            f"{new.errors:,.0f} of its {new.requests:,.0f} calls failed, against "
-            f"{old.errors:,.0f} of {old.requests:,.0f}."
-        )
-        if new.errors and (status := next(iter(new.by_status()))) != UNKNOWN:
-            why += f" The most frequent status was {status}."
-    elif finding.signal == "client_errors":
-        why = (
-            f"Version {version} returns many more client errors, such as 404, than the old "
-            f"version. In this step, it did so for {new.client_errors:,.0f} of "
-            f"{new.requests:,.0f} calls, against {old.client_errors:,.0f} of {old.requests:,.0f}."
-        )
-    elif finding.signal == "overdue":
-        why = (
-            f"Version {version} hangs more often than the old version. In this step, "
-            f"{new.overdue:,.0f} of its calls had no response after {OVERDUE_S} s, against "
-            f"{old.overdue:,.0f}."
-        )
-    else:
-        why = f"Version {version} is slower than the old version."
-        new_ms, old_ms = _figures(new).p90_ms, _figures(old).p90_ms
-        if new_ms is not None and old_ms is not None:
-            why += f" In this step, its p90 was {new_ms:,g} ms, against {old_ms:,g} ms."
-    return f"{why} Reported by: {', '.join(new.sources)}." if new.sources else why
-
-
-def status_of(service: str, rule: RoutingRule, now_ms: int) -> RolloutStatus:
-    """Return the status of a rule's rollout, without the figures that only ``Progress`` has."""
-    rollout = rule.rollout
-    assert rollout is not None
-    held_ms = max(0, now_ms - rollout.since_ms)  # The writer's clock may be ahead.
-    return RolloutStatus(
-        service=service,
-        version=rollout.version,
-        state=rollout.state,
-        why=rollout.why,
-        steps=rollout.steps,
-        step=rollout.step,
-        shares=rule.shares,
-        started_ms=rollout.started_ms,
-        hold_ms=rollout.hold_ms,
-        hold_left_ms=max(0, rollout.hold_ms - held_ms) if rollout.state == "running" else 0,
-        disputed_by=rollout.disputed_by,
-    )
-
-
-def _figures(sums: Sums) -> VersionFigures:
-    buckets = sums.quantile_bucket(0.5), sums.quantile_bucket(0.9)
-    p50_ms, p90_ms = (
-        None if each is None else float(f"{upper_bound_s(ceil(each)) * 1000:.2g}")
-        for each in buckets
-    )
-    requests, errors = round(sums.requests), round(sums.errors)
-    return VersionFigures(
-        requests, errors, p50_ms, p90_ms, tuple(sums.sources), sums.unaccounted_share
-    )
+    def _lack_of_calls(self) -> str:
+        version, (good, old) = self.rollout.version, self._witnesses.counted(self.share)
+        if good < CALLS_MIN <= self._new.merged().errors:
+            return f"Both versions fail most calls, so {version} cannot be compared yet."
+        if good < CALLS_MIN:
+            return f"Too little traffic: {version} has served {good} of {CALLS_MIN} calls."
+        if old < OLD_CALLS_MIN:
+            return f"Too little traffic: the old version has had {old} of {OLD_CALLS_MIN} calls."
+        return ""

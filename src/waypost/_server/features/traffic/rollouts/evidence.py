@@ -1,0 +1,143 @@
+"""The statistics that show whether a new version is worse than the old one.
+
+The main test looks at each bad call, such as a failed or a slow one, and checks which version
+served it. If the new version is no worse than allowed, the chance that it served the call follows
+from the numbers of calls in the same period. An outage that hits both versions therefore gives no
+evidence. The evidence is a mixture of likelihood ratios, which may be read at any time without
+raising the rate of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Valid Inference
+for Multinomial Count Data, NeurIPS 2022).
+
+The *strength* of evidence is the logarithm of that mixture.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from math import exp, inf, log, log1p, sqrt
+from typing import Final
+
+from waypost._protocol.traffic import BUCKETS_PER_DOUBLING
+
+PROOF: Final = log(100)
+"""The strength that proves a fault.
+
+A version at the tolerated limit reaches it with a chance of about 1%. An equally good version is
+well inside that limit, and reaches it far less often.
+"""
+SUPPORT: Final = log(5)
+"""The strength with which other witnesses confirm a proof, or which delays the next step."""
+_TIMES_WORSE: Final = (2, 8, 32)
+"""The alternatives that are tested. Small ones find mild faults, and large ones react quickly."""
+_FLOOR: Final = -5.0
+"""The lowest evidence of one identity, and of one tenant.
+
+With a floor, neither a good start nor one consumer's reports can hide a later fault for long.
+"""
+_STEP_FLOOR: Final = -1.0
+"""The lowest evidence when a step begins. A larger share can overload a version that was good."""
+_GAIN_MAX: Final = 9.0
+"""The evidence that the required number of report intervals can add together.
+
+The calls that one pause or reset affects are not independent, so one interval is never a proof.
+"""
+COLD_SLOWDOWN: Final = 3.0
+"""The slowdown that an instance is allowed while it fills its caches and compiles its code."""
+_COLD_SUPPORT: Final = 3.5
+_COLD_PROOF: Final = 4.0
+"""The measured slowdowns of cold instances that confirm and prove a fault.
+
+Both are above ``COLD_SLOWDOWN``, because the machines of the two versions differ in speed too.
+"""
+_COLD_STANDARD_ERRORS: Final = 4
+"""The distance from ``COLD_SLOWDOWN`` that a proof needs. It allows for repeated testing."""
+_COLD_CALLS_MIN: Final = 10
+"""The number of calls from which their variance is a usable estimate."""
+_LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
+
+
+class Evidence:
+    """The logarithms of the likelihood ratios for one kind of bad call, one per alternative."""
+
+    __slots__ = ("_ceilings", "_gain_max", "logs")
+
+    def __init__(self, intervals_min: int) -> None:
+        """``intervals_min`` is the number of report intervals that a proof needs at least."""
+        self._gain_max = _GAIN_MAX / 2 ** (intervals_min - 1)
+        self.logs = [0.0] * len(_TIMES_WORSE)
+        self.begin_interval()
+
+    def begin_interval(self) -> None:
+        self._ceilings = [each + self._gain_max for each in self.logs]
+
+    def begin_step(self) -> None:
+        self.logs = [max(each, _STEP_FLOOR) for each in self.logs]
+        self.begin_interval()
+
+    def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
+        """Add one period's bad calls. ``allowed_odds`` is the tolerated ratio of the two counts."""
+        chance = allowed_odds / (1 + allowed_odds)
+        for at, times in enumerate(_TIMES_WORSE):
+            gain = bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
+            self.logs[at] = min(max(self.logs[at] + gain, _FLOOR), self._ceilings[at])
+
+
+def strength_of(tenants: Iterable[Iterable[Evidence]]) -> float:
+    """Return the strength of the joint evidence of some tenants, given that of their subjects."""
+    logs = [
+        [max(sum(some), _FLOOR) for some in zip(*(each.logs for each in subjects), strict=True)]
+        for subjects in tenants
+    ]
+    return _mixed([sum(some) for some in zip(*logs, strict=True)]) if logs else 0.0
+
+
+def _mixed(logs: Sequence[float]) -> float:
+    """Return the logarithm of the mean of the ratios whose logarithms are given."""
+    highest = max(logs)
+    return highest + log(sum(exp(each - highest) for each in logs) / len(logs))
+
+
+class Slowdown:
+    """The geometric mean of the factors by which the calls to cold instances exceed a limit.
+
+    A slow version must be told apart from a cold one within about 50 calls. Counting slow calls
+    wastes too much of such a small sample, so this test uses the logarithms of the latencies.
+    """
+
+    __slots__ = ("calls", "intervals", "old_calls", "squares", "total")
+
+    def __init__(self) -> None:
+        self.calls = self.old_calls = 0
+        self.total = self.squares = 0.0
+        self.intervals = set[int]()
+        """The latest report intervals in which the calls were slower than a cold start explains."""
+
+    def add(self, latency: Mapping[int, int], limit: float, old_calls: int, interval: int) -> None:
+        """Add a histogram. ``limit`` is the fractional bucket that stands for the factor 1."""
+        calls, total = sum(latency.values()), 0.0
+        for bucket, count in latency.items():
+            excess = (bucket - limit) * _LOG_PER_BUCKET
+            total += count * excess
+            self.squares += count * excess**2
+        self.calls += calls
+        self.old_calls += old_calls
+        self.total += total
+        if total > calls * log(COLD_SLOWDOWN):
+            self.intervals = {interval, *sorted(self.intervals)[-2:]}
+
+    @property
+    def factor(self) -> float:
+        return exp(self.total / self.calls) if self.calls else 1.0
+
+
+def cold_strength_of(slowdowns: Sequence[Slowdown], intervals_min: int) -> float:
+    """Return the result of the test for cold instances on the scale of ``strength_of``."""
+    calls = sum(each.calls for each in slowdowns)
+    if calls < _COLD_CALLS_MIN:
+        return 0.0
+    mean = sum(each.total for each in slowdowns) / calls
+    variance = max(0.0, sum(each.squares for each in slowdowns) / calls - mean**2)
+    error = sqrt(variance * (1 / calls + 1 / sum(each.old_calls for each in slowdowns)))
+    if (
+        mean > max(log(_COLD_PROOF), log(COLD_SLOWDOWN) + _COLD_STANDARD_ERRORS * error)
+        and len({at for each in slowdowns for at in each.intervals}) >= intervals_min
+    ):
+        return inf
+    return SUPPORT if mean > log(_COLD_SUPPORT) else 0.0

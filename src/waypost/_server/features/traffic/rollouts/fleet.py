@@ -1,0 +1,167 @@
+"""The instances that a rollout observes: their number, zones, warm-up and restarts."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from waypost._protocol.routing import Rollout
+from waypost._protocol.traffic import InstanceCounts
+from waypost._server.features.traffic.rollouts.comparison import Sample, Warmth
+from waypost.model import InstanceId, Record, is_resolvable
+
+COLD_CALLS: Final = 100
+"""The number of calls for which a new instance is cold. Lazy setup and small caches need fewer."""
+REPLACED_MS: Final = 30_000
+"""The time within which a new instance counts as the restart of one that has left cleanly.
+
+Supervisors restart a program sooner, and autoscalers wait longer before they reverse a decision.
+"""
+RESTARTED_MS: Final = 360_000
+"""The same for an instance that went silent. Kubernetes delays a restart by up to five minutes."""
+_UNKNOWN_ZONE: Final = "\1"
+
+_Process = tuple[InstanceId, int]
+
+
+class _Member(NamedTuple):
+    version: str
+    zone: str
+    incarnation: int
+    is_usable: bool
+    is_suspect: bool
+    is_critical: bool
+
+
+class Fleet:
+    """The instances of a service at one time."""
+
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self.members: dict[InstanceId, _Member] = {}
+        self.usable, self.healthy = Counter[str](), Counter[str]()
+        """The instances of each version that can receive calls, and those that are not suspect."""
+        self._zones = defaultdict[str, set[str]](set)
+        self.add(records)
+
+    def add(self, records: Iterable[Record]) -> None:
+        for record in records:
+            instance, is_usable = record.instance, is_resolvable(record)
+            version, zone, is_critical = (
+                instance.version,
+                instance.zone,
+                record.health == "critical",
+            )
+            self.members[instance.id] = _Member(
+                version, zone, instance.incarnation, is_usable, record.suspect, is_critical
+            )
+            if is_usable:
+                self.usable[version] += 1
+                self.healthy[version] += not record.suspect
+                self._zones[version].add(zone)
+
+    def zone_of(self, row: InstanceCounts) -> str:
+        """Return the zone that has served a row. Some sources name only the version."""
+        member = self.members.get(row.id)
+        return self.only_zone([row.version]) if member is None else member.zone
+
+    def only_zone(self, versions: Iterable[str]) -> str:
+        """Return the zone of some versions if they have exactly one."""
+        zones = {zone for version in versions for zone in self._zones.get(version, ())}
+        return zones.pop() if len(zones) == 1 else _UNKNOWN_ZONE
+
+
+def count_of(versions: Iterable[str], counts: Counter[str]) -> int:
+    """Return the number of instances of some versions."""
+    return sum(counts[each] for each in versions)
+
+
+class Restarts:
+    """Counts how often the instances of some versions fail their checks or are replaced.
+
+    A suspect instance may only have lost the registry, so it counts only if another replaces it.
+    """
+
+    def __init__(self, versions: Collection[str]) -> None:
+        self._versions = versions
+        self._healthy = set[_Process]()
+        self._missing: dict[_Process, int] = {}
+        """The time until which each instance that has left can be replaced."""
+        self.count = 0
+        self.instances = 1
+        """The highest number of healthy instances so far."""
+
+    def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
+        """Take note of the current instances, and return those that have just started."""
+        healthy = {
+            (name, each.incarnation)
+            for name, each in fleet.members.items()
+            if each.version in self._versions and each.is_usable and not each.is_suspect
+        }
+        missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
+        for process in self._healthy - healthy:
+            member = fleet.members.get(process[0])
+            if member is not None and member.is_critical:
+                self.count += 1
+            else:
+                is_silent = member is not None and member.is_suspect
+                missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
+        started = [each for each in healthy - self._healthy if missing.pop(each, None) is None]
+        for replaced in list(missing)[: len(started)]:
+            del missing[replaced]
+            self.count += 1
+        self._healthy, self._missing = healthy, missing
+        self.instances = max(self.instances, len(healthy))
+        return [name for name, _ in started]
+
+
+class Sampler:
+    """Labels the rows of a report with their path, and with the warm-up of their instance."""
+
+    def __init__(self, rollout: Rollout) -> None:
+        self._rollout = rollout
+        self._first_ms: dict[InstanceId, int] = {}
+        """The time of each new instance's first report. The id "" stands for unnamed instances."""
+        self._called, self._served = Counter[InstanceId](), Counter[InstanceId]()
+        """The calls to each new instance that consumers and providers have reported."""
+
+    def retain(self, fleet: Fleet, started: Collection[InstanceId]) -> None:
+        """Forget the instances that have left or restarted."""
+        for name in (self._first_ms.keys() - fleet.members.keys() - {""}).union(started):
+            self._first_ms.pop(name, None)
+            del self._called[name], self._served[name]
+
+    def samples(
+        self, rows: Sequence[InstanceCounts], fleet: Fleet, now_ms: int, *, is_provider: bool
+    ) -> list[Sample]:
+        """Return the samples for a report that has only rows of the new and the old versions."""
+        version, zones = self._rollout.version, [fleet.zone_of(row) for row in rows]
+        old_calls = Counter[str]()
+        for row, zone in zip(rows, zones, strict=True):
+            if row.version != version:
+                old_calls[zone] += row.counts.requests
+        # A report does not name its consumer's zone, but consumers prefer their own.
+        origin = max(old_calls, key=old_calls.__getitem__, default=None)
+        if origin is None:
+            origin = fleet.only_zone(self._rollout.baseline)
+        return [
+            Sample(
+                row.version == version,
+                ("" if is_provider else origin, zone),
+                self._warmth(row.id, fleet, now_ms) if row.version == version else "warm",
+                row.counts,
+            )
+            for row, zone in zip(rows, zones, strict=True)
+        ]
+
+    def count(self, rows: Iterable[InstanceCounts], now_ms: int, *, is_provider: bool) -> None:
+        """Advance the warm-up by the calls in a report that can be believed."""
+        for row in rows:
+            if row.version == self._rollout.version:
+                self._first_ms.setdefault(row.id, now_ms)
+                (self._served if is_provider else self._called)[row.id] += row.counts.requests
+
+    def _warmth(self, name: InstanceId, fleet: Fleet, now_ms: int) -> Warmth:
+        if now_ms - self._first_ms.get(name, now_ms) < self._rollout.plan.warm_up_ms:
+            return "ignored"
+        instances = 1 if name else max(1, fleet.usable[self._rollout.version])
+        calls = max(self._called[name], self._served[name])
+        return "cold" if calls < COLD_CALLS * instances else "warm"

@@ -1,0 +1,112 @@
+"""Simulate hard scenarios many times with the default plan, and count the wrong outcomes."""
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
+
+CANARY = Version(replicas=2)
+THREE_TENANTS = (
+    Consumer("shop", 120),
+    Consumer("web@prod", 70, lost_reports=0.1),
+    Consumer("billing", 10),
+)
+LONGEST_S = 4_500
+"""The time by which the default deadline has ended every rollout."""
+LONG = pytest.param(1_000, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])
+
+Scenario = Callable[[int], Run]
+
+
+def mixed(seed: int, new: Version, old: Version = Version()) -> Run:  # noqa: B008
+    """Return a run with one of four kinds of reports, which depends on the seed."""
+    consumers, has_hook = [
+        ((Consumer(),), False),
+        (THREE_TENANTS, False),
+        (THREE_TENANTS, True),
+        ([replace(each, lost_reports=1) for each in THREE_TENANTS], True),
+    ][seed % 4]
+    return Run(
+        replace(new, has_hook=has_hook), replace(old, has_hook=has_hook), consumers, seed=seed
+    )
+
+
+def one_caller(seed: int) -> Run:
+    """The caller reports in half of the runs. In the others, only the providers see its calls."""
+    has_hook = seed % 2 == 1
+    consumers = *THREE_TENANTS[:2], Consumer("billing", 10, lost_reports=has_hook)
+    new = replace(CANARY, fails_for="billing", has_hook=has_hook)
+    return Run(new, Version(has_hook=has_hook), consumers, seed=seed)
+
+
+def too_small(seed: int) -> Run:
+    """Either nobody adds replicas, or the new ones serve less than the old ones."""
+    new = (
+        Version(replicas=1, capacity=70, scales=False)
+        if seed % 8 < 4
+        else replace(CANARY, capacity=35)
+    )
+    return mixed(seed, new, Version(capacity=70))
+
+
+def distant(seed: int) -> Run:
+    consumers = Consumer("shop", 150, zone="a"), Consumer("shop", 50 * (seed % 2), zone="b")
+    return Run(replace(CANARY, zones="b"), Version(zones="ab"), consumers, seed=seed)
+
+
+def shared_outage(seed: int) -> Run:
+    rng, run = random.Random(seed), mixed(seed, CANARY)
+    begins_s, effect = rng.randrange(450), rng.choice([(0.3, 1.0), (1.0, 1.0), (0.1, 5.0)])
+    run.outage = lambda second: effect if begins_s <= second < begins_s + 60 else (0.0, 1.0)
+    return run
+
+
+FAULTS: dict[str, Scenario] = {
+    "slow tail": lambda seed: mixed(seed, replace(CANARY, tail=0.03)),
+    "lost route": lambda seed: mixed(seed, replace(CANARY, not_found=0.02)),
+    "crash loop": lambda seed: mixed(seed, replace(CANARY, crashes_every_s=60)),
+    "one caller": one_caller,
+    "too small": too_small,
+}
+HARMLESS: dict[str, Scenario] = {
+    "identical": lambda seed: mixed(seed, CANARY),
+    "cold start": lambda seed: mixed(seed, replace(CANARY, cold_slower=3)),
+    "distant zone": distant,
+    "bug fix": lambda seed: mixed(
+        seed, replace(CANARY, tail=0.3, tail_slower=10), Version(errors=0.3)
+    ),
+    "shared outage": shared_outage,
+}
+
+
+@pytest.mark.parametrize("count", [100, LONG])
+@pytest.mark.parametrize("new", [{"errors": 0.2}, {"slower": 5}], ids=["failing", "slow"])
+def test_bad_version_is_rolled_back_within_30_s(new: dict[str, float], count: int) -> None:
+    runs = (Run(replace(CANARY, **new), seed=seed) for seed in range(count))  # type: ignore[arg-type]
+
+    states = Counter(run.until(30).rollout.state for run in runs)
+
+    print(states)
+    assert states["rolled_back"] >= 0.95 * count
+
+
+@pytest.mark.parametrize("count", [8, LONG])
+@pytest.mark.parametrize("name", FAULTS)
+def test_faulty_version_does_not_complete(name: str, count: int) -> None:
+    states = Counter(FAULTS[name](seed).until(LONGEST_S).rollout.state for seed in range(count))
+
+    print(states)
+    assert states["rolled_back"] >= 0.99 * count
+
+
+@pytest.mark.parametrize("count", [4, LONG])
+@pytest.mark.parametrize("name", HARMLESS)
+def test_good_version_completes(name: str, count: int) -> None:
+    states = Counter(HARMLESS[name](seed).until(LONGEST_S).rollout.state for seed in range(count))
+
+    print(states)
+    assert states["completed"] >= 0.98 * count
