@@ -26,18 +26,21 @@ class Observation:
         self.blind_ms = 0
         """The time since the last report that covered both versions."""
         self.has_reports = False
-        """Whether any believable report has arrived within ``blind_ms``."""
+        """Whether any believable report has arrived."""
         self._missed_new = self._missed_old = 0.0
         """The calls that each version should have had since its last reported call."""
-        self._has_seen_new = False
+        self._has_new = self._has_old = False
+        """Whether each version has had a call within ``blind_ms``. A provider reports only one."""
+        self._is_warmed_up = False
+        """Whether the new version has had a call after the plan's warm-up."""
 
     @property
     def is_new_silent(self) -> bool:
-        return self._missed_new >= EXPECTED_CALLS_MAX
+        return not self._has_new and self._missed_new >= EXPECTED_CALLS_MAX
 
     @property
     def is_old_silent(self) -> bool:
-        return self._missed_old >= EXPECTED_CALLS_MAX
+        return not self._has_old and self._missed_old >= EXPECTED_CALLS_MAX
 
     def add(self, samples: Iterable[Sample], share: float) -> None:
         """Add a believable report. ``share`` is the new version's, in percent."""
@@ -45,14 +48,16 @@ class Observation:
         for each in samples:
             calls = each.counts.requests + each.counts.overdue
             new, old = (new + calls, old) if each.is_new else (new, old + calls)
-            self._has_seen_new |= each.is_new and each.warmth != "ignored"
+            self._is_warmed_up |= each.is_new and each.warmth != "ignored"
         odds = share / (100 - share)
         self._missed_new = 0 if new else self._missed_new + old * odds
         self._missed_old = 0 if old else self._missed_old + new / odds
         self.has_reports = True
+        self._has_new, self._has_old = self._has_new or new > 0, self._has_old or old > 0
         if not (self.is_new_silent or self.is_old_silent):
-            self.held_ms += self.pending_ms * self._has_seen_new
+            self.held_ms += self.pending_ms * self._is_warmed_up
             self.pending_ms = self.blind_ms = 0
+            self._has_new = self._has_old = False
 
     def advance(self, elapsed_ms: int, *, is_healthy: bool) -> None:
         """Let time pass while the new version has a share and an instance."""
