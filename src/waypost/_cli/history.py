@@ -120,7 +120,7 @@ def rows_of(
 def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     """Return the event and the reason for a change to a split."""
     split = change.split
-    whys = [shares_text(split.shares) or "removed", change.why]
+    whys = [shares_text(split.shares) or ("no split" if split.rollout else "removed"), change.why]
     if split.allows_pinning:
         whys.append("pinning allowed")
     what = output.styled("split", "blue")

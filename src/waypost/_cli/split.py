@@ -100,7 +100,7 @@ async def _list(registry: "waypost.Registry") -> None:
         rows = (
             (
                 each.service,
-                shares_text(each.shares),
+                shares_text(each.shares) or "no split",
                 "allowed" if each.allows_pinning else "",
                 rollout_text(each.rollout),
             )
@@ -124,10 +124,13 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
         echo(f"{name} has no split, so the version of an instance does not affect its calls.")
     else:
         rows = (
-            (version or "(none)", f"{shown.shares.get(version, 0):g}%", str(healthy[version]))
+            (version or "(none)", _share_text(shown, version), str(healthy[version]))
             for version in dict.fromkeys([*shown.shares, *sorted(healthy)])
         )
         notes = [f"The header '{PIN_HEADER}' may select a version."] if shown.allows_pinning else []
+        if not any(shown.shares.values()):
+            exception = " except those with 0%" if shown.shares else ""
+            notes.append(f"Calls go to the instances of all versions{exception}.")
         if shown.rollout is not None:
             notes.append(f"Set by the {rollout_text(shown.rollout)}")
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows, *notes)
@@ -136,6 +139,11 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
     else:
         names = [each.shown_service for each in (await registry.services()).services]
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
+
+
+def _share_text(shown: Split, version: str) -> str:
+    is_limited = version in shown.shares or any(shown.shares.values())
+    return f"{shown.shares.get(version, 0):g}%" if is_limited else "-"
 
 
 async def healthy_by_version(registry: "waypost.Registry", name: str) -> Counter[str]:
@@ -167,6 +175,11 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
                 f"Version {version!r} has only suspect instances, which keep its share while they "
                 "respond. Check their connection to the registry."
             )
+    if usable and not rule.has_shares and rule.shares.keys() >= set(usable):
+        warn(
+            f"Only versions with a share of 0 have a healthy instance, so calls go to version "
+            f"{_either(usable)}. Start an instance of another version."
+        )
     if unserved := [version for version in wanted if version not in usable]:
         effect = "The other versions receive that share"
         if unserved == wanted:

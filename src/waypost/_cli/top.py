@@ -27,7 +27,8 @@ from waypost._protocol.diagnostics import (
     TrafficFigures,
     TrafficSummary,
 )
-from waypost._protocol.routing import Split, SplitList
+from waypost._protocol.preference import is_intended
+from waypost._protocol.routing import RoutingRule, Split, SplitList
 from waypost._protocol.traffic import ERROR_RATE_HIGH, sources_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -196,10 +197,11 @@ def _traffic_screen(
 
 
 def _called_without_share(traffic: ServiceTraffic, split: Split) -> list[str]:
+    rule = RoutingRule(split.shares)
     return [
         each.version or "(none)"
         for each in traffic.versions
-        if each.current and each.current.requests and not split.shares.get(each.version)
+        if each.current and each.current.requests and not is_intended(rule, each.version)
     ]
 
 

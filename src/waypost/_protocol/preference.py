@@ -9,7 +9,9 @@
 6. The unconfirmed instances of a restored registry, which keep this order among themselves.
 
 In steps 4 and 5, healthy instances precede suspect ones too. Without a split, all versions are
-unlisted, so suspect instances are used only if the whole service has no healthy instance.
+unlisted, so suspect instances are used only if the whole service has no healthy instance. A
+rollout can leave a split in which no version has a share. Such a split only names the versions of
+step 5, and all others are used as without a split.
 
 A usable instance is a *spare* while a version in a better tier is usable. Lookups show a spare as
 unusable, because many clients know neither splits nor weights.
@@ -40,6 +42,11 @@ def tier_of(rule: RoutingRule | None, version: str) -> int:
     """Return a version's place in the order. A lower tier is better."""
     share = None if rule is None else rule.shares.get(version)
     return UNLISTED if share is None else SHARED if share else ROLLED_BACK
+
+
+def is_intended(rule: RoutingRule | None, version: str) -> bool:
+    """Return True if a version is meant to receive calls, and is not only a fallback."""
+    return tier_of(rule, version) == (SHARED if rule and rule.has_shares else UNLISTED)
 
 
 def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str]]:

@@ -90,6 +90,11 @@ class RoutingRule(msgspec.Struct, frozen=True):
         return replace(self, rollout=replace(rollout, plan=rollout.plan.anonymous()))
 
     @property
+    def has_shares(self) -> bool:
+        """Whether any version has a share. Otherwise, the unlisted versions receive the calls."""
+        return any(self.shares.values())
+
+    @property
     def shielded_tenant(self) -> str:
         """The tenant whose consumers follow ``shielded`` instead of this rule, or ""."""
         rollout = self.rollout
@@ -129,7 +134,10 @@ class Split(msgspec.Struct, frozen=True):
     service: ServiceName
     """The name of the service."""
     shares: dict[str, float]
-    """The percentage for each version, or an empty dict if the service has no split."""
+    """The percentage for each version, or an empty dict if the service has no split.
+
+    If all percentages are 0, the unlisted versions receive the calls.
+    """
     allows_pinning: bool
     """Whether the request header ``waypost-version`` may select a version."""
     rollout: Rollout | None
@@ -176,8 +184,10 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             f"The split is malformed ({error}). Map each version string to a percentage.",
             field="shares",
         ) from None
-    if rule.rollout is None or any(rule.shares.values()):
+    if rule.rollout is None or rule.has_shares:
         _validate_shares(rule.shares, "shares")
+    else:
+        _validate_names(rule.shares, "shares")
     if (rollout := rule.rollout) is not None:
         _validate_names((rollout.version,), "version")
         _validate_names(rollout.overruled, "overruled")

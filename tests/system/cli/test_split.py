@@ -1,11 +1,16 @@
 """Tests for ``waypost split``, and for the splits in ``waypost history``."""
 
+import asyncio
 import json
+from functools import partial
 
 import pytest
 
+from tests.support.nodes import running_server
 from tests.support.processes import Cli
 from waypost._client.blocking import BlockingRegistry
+from waypost._protocol.commands import SetRouting
+from waypost._protocol.routing import RoutingRule
 
 
 def test_split_is_set_shown_listed_and_removed(
@@ -27,6 +32,24 @@ def test_split_is_set_shown_listed_and_removed(
     assert ["orders", "2.14=95", "2.15=5", "allowed"] in map(str.split, listed.splitlines())
     assert (removed.code, removed.json["shares"]) == (0, {})
     assert registry.splits("orders").splits == []
+
+
+async def test_split_without_shares_is_explained(cli: Cli) -> None:
+    async with running_server() as node:
+        for version in ("1", "2"):
+            await node.register("orders", version, version=version)
+        await node.registry.write([SetRouting("orders", RoutingRule({"2": 0}))])
+        show = partial(cli.show, "split", "orders", server=node.native_address)
+        both = await asyncio.to_thread(show)
+        await node.registry.deregister("orders", "1")
+        last = await asyncio.to_thread(show)
+
+    assert [line.split() for line in both.out.splitlines()[2:4]] == [
+        ["2", "0%", "1"],
+        ["1", "-", "1"],
+    ]
+    assert "all versions except those with 0%." in both.out
+    assert "calls go to version '2'" in " ".join((last.out + last.err).split())
 
 
 def test_mistyped_version_or_service_causes_a_warning(

@@ -13,6 +13,8 @@ from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
+from waypost._protocol.commands import SetRouting
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.tally import Tally
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
@@ -192,6 +194,25 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
             for name in ("page", "fine", "silent"):
                 await server.register(name, f"{name}-1", host="127.1.0.1")
             report(server.features.traffic)
+            await asyncio.to_thread(look, f"http://{server.http_address}/")
+
+    asyncio.run(run())
+
+
+def test_split_without_shares_is_explained() -> None:
+    def look(url: str) -> None:
+        with chromium() as page:
+            page.goto(f"{url}#/service?service=orders")
+            split = page.locator("section.split")
+            expect(split).to_contain_text("all versions except those with 0%")
+            expect(split.locator("tr", has_text="bad")).to_contain_text("0%")
+            expect(split.locator("tr", has_text="good")).not_to_contain_text("0%")
+
+    async def run() -> None:
+        async with running_server() as server:
+            for version in ("good", "bad"):
+                await server.register("orders", version, host="127.1.0.1", version=version)
+            await server.registry.write([SetRouting("orders", RoutingRule({"bad": 0}))])
             await asyncio.to_thread(look, f"http://{server.http_address}/")
 
     asyncio.run(run())

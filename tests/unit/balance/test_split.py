@@ -15,7 +15,7 @@ from waypost.model import Record
 
 EVERY_POLICY = pytest.mark.parametrize("policy", POLICIES)
 SPLIT = RoutingRule({"old": 80, "new": 20})
-ROLLOUT = RoutingRule(SPLIT.shares, rollout=Rollout("new", {"old": 100}, (20, 100), 1_000))
+ROLLOUT = RoutingRule(SPLIT.shares, rollout=Rollout("new", {"old": 100}))
 MS = 1_000_000
 
 Behavior = Callable[[TrackedEndpoint], tuple[int, Outcome]]
@@ -321,3 +321,15 @@ def test_call_can_be_pinned_to_a_suspect_version_without_a_share() -> None:
     pool = Consumer([*fleet(old=1), *suspects(new=1)], rule, "random").pool
 
     assert pool.pick(version="new").id == "new-0"
+
+
+@EVERY_POLICY
+@pytest.mark.parametrize("shares", [{"bad": 0}, {}], ids=str)
+def test_unlisted_versions_are_balanced_as_without_a_split(
+    policy: PolicyName, shares: dict[str, float]
+) -> None:
+    records, rule = fleet(a=3, b=1, bad=2), RoutingRule(shares)
+    unlisted = [each for each in records if each.instance.version not in shares]
+
+    assert Consumer(records, rule, policy).call(600) == Consumer(unlisted, None, policy).call(600)
+    assert Consumer(fleet(bad=2), rule, policy).call(10)["bad"] == 10

@@ -151,3 +151,18 @@ async def test_timeouts_move_calls_away_from_a_suspect_version(harness: Harness)
         await asyncio.sleep(0.01)  # Failures that overlap count as one.
 
     await wait_until(lambda: harness.orders.pick().id == "bad", "the next version is picked")
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_lost_unlisted_version_precedes_a_rolled_back_one(
+    harness: Harness, expires: bool
+) -> None:
+    assert harness.registry._running is not None
+    thread, command = harness.registry._running.thread, SetRouting("orders", RoutingRule({"2": 0}))
+    await asyncio.wrap_future(thread.submit(thread.server.registry.write([command])))
+    live_view = core_of(harness.consumer).views.follow("orders")
+    await wait_until(lambda: live_view.rule and not live_view.rule.has_shares, "the rule arrives")
+
+    await harness.lose_stable(expires=expires)
+
+    assert harness.orders.pick().id == "stable"

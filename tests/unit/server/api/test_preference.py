@@ -8,7 +8,8 @@ import pytest
 import waypost
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._protocol.commands import Attach, Register, SetRouting, Suspect
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.endpoints import (
     HEALTHY,
@@ -50,6 +51,12 @@ async def consul_catalog(server: LocalServer) -> dict[int, float]:
 async def nacos(server: LocalServer) -> dict[int, float]:
     info = (await server.request("/nacos/v1/ns/instance/list?serviceName=web")).json()
     return {host["port"]: host["weight"] for host in info["hosts"] if host["healthy"]}
+
+
+async def traefik(server: LocalServer) -> dict[int, float]:
+    services = (await server.request("/api/v1/traefik?service=web")).json()["http"]["services"]
+    servers = services["web"]["loadBalancer"]["servers"]
+    return {int(each["url"].rpartition(":")[2]): each["weight"] for each in servers}
 
 
 async def xds(server: LocalServer) -> dict[int, float]:
@@ -174,3 +181,25 @@ async def test_rollout_waits_while_the_old_version_is_suspect(server: LocalServe
         return "only suspect" in (await server.request(path)).json()["waiting"]
 
     await wait_until(is_waiting, "the rollout waits")
+
+
+@pytest.mark.parametrize(
+    ("shares", "expected"),
+    [({"bad": 0.0}, {1: 0.25, 2: 0.25, 3: 0.5}), ({}, {1: 0.2, 2: 0.2, 3: 0.4, 4: 0.2})],
+)
+async def test_unlisted_versions_keep_their_weights_if_no_version_has_a_share(
+    server: LocalServer, shares: dict[str, float], expected: dict[int, float]
+) -> None:
+    for port, (version, weight) in enumerate((("a", 1), ("a", 1), ("b", 2), ("bad", 1)), 1):
+        await server.register("web", f"i{port}", port=port, version=version, weight=weight)
+    await server.registry.write([SetRouting("web", RoutingRule(shares))])
+
+    for api in (consul, consul_catalog, nacos, xds, traefik):
+        weights = await api(server)
+        fractions = {port: each / sum(weights.values()) for port, each in weights.items() if each}
+        assert fractions == pytest.approx(expected, abs=0.005), api.__name__
+    response = await server.request("/eureka/apps/WEB", headers={"accept": "application/json"})
+    instances = response.json()["application"]["instance"]
+    assert [each["port"]["$"] for each in instances if each["status"] == "UP"] == list(expected)
+    listed = (await server.request("/api/v1/services/web")).json()["instances"]
+    assert [each["port"] for each in listed] == list(expected)

@@ -41,9 +41,7 @@ class Tenants(NamedTuple):
 
 
 async def pause(server: LocalServer, disputed_by: str = "") -> None:
-    rollout = Rollout(
-        "new", {"old": 100.0}, (50.0, 100.0), 3_600_000, state="paused", disputed_by=disputed_by
-    )
+    rollout = Rollout("new", {"old": 100.0}, state="paused", disputed_by=disputed_by)
     await server.registry.write_as_node([SetRouting("web", RoutingRule(SHARES, rollout=rollout))])
 
 

@@ -214,7 +214,12 @@ async def test_top_warns_of_calls_to_a_version_without_a_share() -> None:
         await harness.close_slots()
         seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
 
-    for shares, is_stray in ({"1": 100.0}, False), ({"1": 0.0, "2": 100.0}, True):
+    for shares, is_stray in (
+        ({"1": 100.0}, False),
+        ({"1": 0.0, "2": 100.0}, True),
+        ({"1": 0.0}, True),
+        ({"2": 0.0}, False),
+    ):
         screen = top._traffic_screen("orders", seen, split_of("orders", RoutingRule(shares)))
         assert ("no share, but receive calls: 1." in text_of(screen)) == is_stray
 

@@ -455,7 +455,9 @@ def with_versions(shares: dict[str, float], **counts: int) -> tuple[Cluster, lis
     return cluster, providers
 
 
-@pytest.mark.parametrize("shares", [{"old": 95, "new": 5}, {"old": 100, "new": 0}, {"old": 100}])
+@pytest.mark.parametrize(
+    "shares", [{"old": 95, "new": 5}, {"old": 100, "new": 0}, {"old": 100}, {"new": 0}]
+)
 def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(
     shares: dict[str, float],
 ) -> None:
@@ -490,8 +492,18 @@ def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
     assert (cluster.registered("orders"), cluster.paused) == (2, {0})
 
 
-def test_silent_share_counts_per_version() -> None:
-    cluster, providers = with_versions({"old": 50, "new": 50}, old=3, new=9)
+def test_unlisted_versions_replace_each_other_if_no_version_has_a_share() -> None:
+    cluster, providers = with_versions({"new": 0}, old=1, older=1, new=1)
+    silence(providers[:1])
+
+    cluster.run(10)
+
+    assert cluster.registered("orders") == 2
+
+
+@pytest.mark.parametrize("shares", [{"old": 50, "new": 50}, {"new": 0}])
+def test_silent_share_counts_per_version(shares: dict[str, float]) -> None:
+    cluster, providers = with_versions(shares, old=3, new=9)
     silence(providers[:3])
 
     cluster.run(30)

@@ -10,9 +10,9 @@ from typing import Final
 
 from waypost._protocol.preference import (
     ROLLED_BACK,
-    SHARED,
     UNLISTED,
     Preference,
+    is_intended,
     tier_of,
     tiers_of,
 )
@@ -27,7 +27,7 @@ Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
 _SHARED, _UNLISTED, _LAST_KNOWN, _ROLLED_BACK, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(7)
-_STANDINGS: Final = {SHARED: _SHARED, UNLISTED: _UNLISTED, ROLLED_BACK: _ROLLED_BACK}
+_STANDINGS: Final = {UNLISTED: _UNLISTED, ROLLED_BACK: _ROLLED_BACK}
 BEST: Final[Rank] = (_SHARED, 0)
 
 
@@ -37,7 +37,8 @@ def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: 
     for record in records:
         rank: Rank = (_UNUSABLE, 0)
         if is_resolvable(record):
-            standing = _STANDINGS[tier_of(rule, record.instance.version)] if rule else _SHARED
+            version = record.instance.version
+            standing = _SHARED if is_intended(rule, version) else _STANDINGS[tier_of(rule, version)]
             if is_unconfirmed(record):
                 standing = _UNCONFIRMED
             if is_current:

@@ -95,3 +95,16 @@ def test_suspect_version_keeps_its_place(shares: dict[str, float], ports: list[i
 
     assert [record.rdata.port for record in records] == ports
     assert sorted(int(str(each.rdata).split(".")[1]) for each in api.query(NAME).rr) == ports
+
+
+@pytest.mark.parametrize(("shares", "ports"), [({"3": 0}, [1, 1, 2]), ({}, [1, 1, 2, 3])])
+def test_unlisted_instances_are_equal_if_no_version_has_a_share(
+    shares: dict[str, float], ports: list[int]
+) -> None:
+    api = with_split(shares, 2, 1, 1)
+
+    records = [record.rdata for record in api.query(NAME, "SRV").rr]
+
+    assert sorted(each.port for each in records) == ports
+    assert len({each.weight for each in records}) == 1
+    assert sorted(int(str(each.rdata).split(".")[1]) for each in api.query(NAME).rr) == ports

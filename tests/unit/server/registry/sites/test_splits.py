@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.test_shield import SHARES, deploy, pause
 from tests.unit.server.registry.sites.test_apis import hosts
-from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._protocol.commands import Attach, Register, SetRouting, Suspect
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._server.api.native import watch
 from waypost._server.api.xds.resources import EDS
@@ -44,7 +44,7 @@ async def split(site: LocalServer, **shares: float) -> None:
 
 
 async def roll_out(site: LocalServer, state: RolloutState, **shares: float) -> None:
-    rollout = Rollout("new", {"old": 100.0}, (5.0, 100.0), 3_600_000, state=state)
+    rollout = Rollout("new", {"old": 100.0}, state=state)
     await site.features.routing.write("orders", RoutingRule(shares, rollout=rollout))
 
 
@@ -230,3 +230,21 @@ async def test_link_of_a_shielded_tenant_copies_the_stored_split(network: SiteNe
     copied = a.registry.unfiltered.across_sites().catalog.routing("web")
     assert copied is not None
     assert (copied.shares, copied.rollout) == (SHARES, None)
+
+
+@pytest.mark.parametrize(("shares", "expected"), [({"new": 0.0}, "1"), ({}, "12")])
+async def test_rule_without_shares_keeps_calls_local_and_is_copied(
+    network: SiteNetwork, shares: dict[str, float], expected: str
+) -> None:
+    rollout = Rollout("new", {}, state="rolled_back")
+    command = SetRouting("orders", RoutingRule(shares, rollout=rollout))
+    b = await network.site("b")
+    await add(b, old=3)
+    a = await network.site("a", b=b.native_address)
+    await add(a, old=1, new=2)
+
+    await a.registry.write([command])
+    c = await network.site("c", a=a.native_address)
+
+    for name in SPILLING:
+        assert (await hosts(a, name), await hosts(c, name)) == (expected, expected), name

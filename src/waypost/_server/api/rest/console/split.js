@@ -11,19 +11,20 @@ export const isActive = (rollout) => ["running", "paused"].includes(rollout?.sta
 export const versionText = (version) => version || t("(no version)", "（无版本）");
 const shareText = (percent) => `${Number(percent.toFixed(2))}%`;
 
-export const splitText = ({ shares }) =>
+export const splitText = ({ shares, rollout }) =>
   Object.entries(shares)
     .map(([version, share]) => `${versionText(version)} = ${shareText(share)}`)
-    .join(", ") || t("split removed", "已取消分流");
+    .join(", ") || (rollout ? t("no split", "未设置分流") : t("split removed", "已取消分流"));
 
 /** `versions` lists { name, tone, usable, instances, figures } for each version. */
 export function splitCard(split, versions) {
   const shares = new Map(Object.entries(split.shares));
+  const hasShares = [...shares.values()].some(Boolean);
   const listed = versions.filter((each) => each.instances || each.figures || shares.has(each.name));
   const row = ({ name, tone, usable, instances, figures }) => [
     [h(`span.dot.${tone}`), versionText(name)],
     h(`span.${!usable && shares.get(name) ? "bad" : ""}`, `${usable} / ${instances}`),
-    shares.size ? shareText(shares.get(name) ?? 0) : "–",
+    hasShares || shares.has(name) ? shareText(shares.get(name) ?? 0) : "–",
     ...figureCells(figures),
   ];
   const headings = [
@@ -43,7 +44,7 @@ export function splitCard(split, versions) {
       mayEdit && button(t("Set split", "设置分流"), () => edit(split, listed)),
       mayEdit && shares.size > 0 && button(t("Remove split", "取消分流"), () => remove(split)),
     ),
-    shares.size > 0 &&
+    hasShares &&
       h(
         "div.bar",
         shared.map(({ name, tone }) => h(`span.${tone}`, { style: `flex: ${shares.get(name)}` })),
@@ -51,6 +52,9 @@ export function splitCard(split, versions) {
     table(headings, listed.map(row), t("No instances.", "没有实例。")),
     !shares.size &&
       h("small", t("There is no split, so calls go to the instances of all versions.", "未设置分流，调用会发往所有版本的实例。")),
+    shares.size > 0 &&
+      !hasShares &&
+      h("small", t("Calls go to the instances of all versions except those with 0%.", "调用会发往份额为 0% 之外的所有版本的实例。")),
     shared.some((each) => !each.usable) &&
       h("p.warn", t("The share of a version without usable instances goes to the others.", "没有可用实例的版本，其份额会转给其他版本。")),
     split.allows_pinning &&
