@@ -1,8 +1,11 @@
 """Sends calls with the same key to the same instance, by consistent hashing with bounded loads.
 
 Each key ranks the instances by weighted rendezvous hashing. The order of two instances depends only
-on the key, their ids and their weights, so all processes agree, and a new instance takes keys only
-for itself. A call goes to the first instance that is usable and not above the load bound.
+on the key, their names and their weights, so all processes agree, and a new instance takes keys
+only for itself. A call goes to the first instance that is usable and not above the load bound.
+
+The name is the ``lasting_name``, which survives a restart. An old and a new process at one address
+share their name, and therefore their keys, so their overlap moves no key to another address.
 
 The bound applies to each consumer's recent picks. A bound on calls in flight would have no effect
 on many consumers that make one call each. However, the picks of a consumer that is mostly idle, or
@@ -22,6 +25,7 @@ from typing import Final
 
 from waypost._balance._averages import fmean
 from waypost._balance.endpoint import TrackedEndpoint
+from waypost._protocol.generated_ids import lasting_name
 
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
@@ -80,11 +84,15 @@ class Ranking:
     offset. Only the few instances on the lowest levels need the rest of their hash.
     """
 
-    def __init__(self, weights: dict[TrackedEndpoint, float]) -> None:
-        self.weights = weights
+    def __init__(
+        self, weights: dict[TrackedEndpoint, float], names: dict[TrackedEndpoint, str]
+    ) -> None:
+        self.weights, self.names = weights, names
         self._endpoints = tuple(weights)
         self._heaviest = max(weights.values(), default=1.0)
-        self._table = b"".join(shake_128(digest_of(each.id)).digest(_COLUMNS) for each in weights)
+        self._table = b"".join(
+            shake_128(digest_of(names[each])).digest(_COLUMNS) for each in weights
+        )
 
     def of(self, digest: bytes) -> Iterator[TrackedEndpoint]:
         """Yield all instances, beginning with the key's first choice."""
@@ -97,7 +105,7 @@ class Ranking:
             index = -1
             while (index := levels.find(level, index + 1)) >= 0:
                 endpoint = self._endpoints[index]
-                fraction = (level + fraction_of(digest, endpoint.id)) / 256
+                fraction = (level + fraction_of(digest, self.names[endpoint])) / 256
                 heappush(nearest, (distance(fraction) / self.weights[endpoint], index))
         for _, index in sorted(nearest):
             yield self._endpoints[index]
@@ -111,7 +119,7 @@ class Affinity:
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
-        self.ranking = Ranking({})
+        self.ranking = Ranking({}, {})
         self._capacity = 0.0
         self._counts: dict[TrackedEndpoint, float] = {}
         self._total = 0.0
@@ -123,9 +131,13 @@ class Affinity:
         known = [weight for each in endpoints if (weight := each.instance.weight)]
         usual = fmean(known) if known else 1.0
         weights = {each: each.instance.weight or usual for each in endpoints}
-        self._capacity = sum(weight * each.key_share for each, weight in weights.items())
-        if weights != self.ranking.weights:
-            self.ranking = Ranking(weights)
+        names = {each: lasting_name(each.instance) for each in endpoints}
+        capacities: dict[str, float] = {}
+        for each, name in names.items():
+            capacities[name] = max(capacities.get(name, 0), weights[each] * each.key_share)
+        self._capacity = sum(capacities.values())
+        if (weights, names) != (self.ranking.weights, self.ranking.names):
+            self.ranking = Ranking(weights, names)
 
     def pick(self, digest: bytes, usual_ns: float) -> TrackedEndpoint | None:
         """Pick the instance for a first attempt, or return None if no instance accepts the key.
@@ -138,7 +150,7 @@ class Affinity:
         for endpoint in ranking.of(digest):
             # A reduced share turns away a fixed part of the keys, so the other keys stay in place.
             share = endpoint.key_share
-            if share < 1 and fraction_of(digest, f"share {endpoint.id}") >= share:
+            if share < 1 and fraction_of(digest, f"share {ranking.names[endpoint]}") >= share:
                 continue
             count = counts.get(endpoint, 0) + 1
             is_bounded = self._is_busy or endpoint.in_flight >= _MANY_IN_FLIGHT

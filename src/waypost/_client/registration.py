@@ -6,7 +6,6 @@
 
 import asyncio
 import logging
-import re
 import secrets
 import socket
 from collections.abc import Generator, Mapping, Sequence
@@ -28,16 +27,15 @@ from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
+from waypost._protocol.generated_ids import generated_id
 from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
-from waypost.model._limits import ID_CHARS_MAX
 
 log = logging.getLogger("waypost.client")
 
 WHY_DRAINING: Final = "drain requested"
 EVERYWHERE: Final = ("0.0.0.0", "::")
-_NOT_OF_AN_ID = re.compile(r"[^A-Za-z0-9._:@-]+")
 
 
 class Registration:
@@ -439,6 +437,4 @@ class RegistrationRequest:
 def made_up_id(instance: Instance) -> str:
     """Generate a unique, readable id from the service, host and port."""
     host = socket.gethostname() if instance.host == HOST_TO_FIND else instance.host
-    name = _NOT_OF_AN_ID.sub("-", f"{instance.service}-{host}-{instance.port}")
-    name = name.lstrip("._:@-")  # An id must start with a letter or a digit.
-    return f"{name[: ID_CHARS_MAX - 9]}-{secrets.token_hex(4)}"
+    return generated_id(instance.service, host, instance.port, secrets.token_bytes(4))

@@ -6,9 +6,11 @@ from collections.abc import Iterable
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
+from waypost._client.registration import made_up_id
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import Invalid
 from waypost.model import Record
@@ -59,6 +61,44 @@ def test_key_mapping_is_stable_across_releases() -> None:
         "a28",
     ]
     assert consumer.call(7) == consumer.call("7") == consumer.call(b"7")
+
+
+def started_at(port: int, instance_id: str = "", service: str = "orders") -> Record:
+    """Return the record of a new process, which has a default id unless an id is passed."""
+    new = record("")
+    instance = replace(new.instance, service=service, port=port)
+    return replace(new, instance=replace(instance, id=instance_id or made_up_id(instance)))
+
+
+def ports_of_keys(consumer: Consumer) -> list[int]:
+    return [consumer.pool.pick(key).instance.port for key in KEYS]
+
+
+@pytest.mark.parametrize("service", ["orders", "订单", "a" * 200])
+def test_keys_follow_the_address_of_an_instance_with_a_default_id(service: str) -> None:
+    old, new = ([started_at(port, service=service) for port in range(1, 5)] for _ in range(2))
+    before, overlapping, after = Consumer(old), Consumer([*old, *new[:2]]), Consumer(new)
+
+    assert set(ports := ports_of_keys(before)) == {1, 2, 3, 4}
+    assert ports_of_keys(after) == ports
+    # The clock stands still, so the consumers are busy and apply the load bound.
+    assert ports_of_keys(overlapping) == ports
+
+
+def test_keys_follow_a_chosen_id_to_another_address() -> None:
+    ids = ["orders-0", "orders-1", "orders-2-20260101"]
+    old, new = ([started_at(port + at, id_) for at, id_ in enumerate(ids)] for port in (80, 90))
+
+    assert Consumer(old).homes() == Consumer(new).homes()
+
+
+def test_consumers_agree_after_an_instance_has_changed_its_host() -> None:
+    records = [started_at(port) for port in range(1, 5)]
+    consumer = Consumer(records)
+    records[0] = replace(records[0], instance=replace(records[0].instance, host="127.0.0.2"))
+    consumer.pool.replace(records)
+
+    assert consumer.homes() == Consumer(records).homes()
 
 
 def test_zones_do_not_move_keys() -> None:
