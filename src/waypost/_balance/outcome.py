@@ -28,7 +28,7 @@ def outcome_of_status(status: int) -> Outcome:
     Returns:
         The outcome. Status 429 and every 5xx status count against the instance.
     """
-    return "success" if status < 400 else _outcome_of_error(status_of_http(status))
+    return "success" if status < 400 else outcome_of_error(status_of_http(status))
 
 
 def outcome_of_grpc_code(name: str) -> Outcome:
@@ -40,10 +40,11 @@ def outcome_of_grpc_code(name: str) -> Outcome:
     Returns:
         The outcome.
     """
-    return "success" if name == "OK" else _outcome_of_error(name)
+    return "success" if name == "OK" else outcome_of_error(name)
 
 
-def _outcome_of_error(status: str) -> Outcome:
+def outcome_of_error(status: str) -> Outcome:
+    """Classify one of ``STATUSES``, for an attempt that has reached its instance."""
     if status in _OVERLOADED:
         return "overloaded"
     return "failed_after_sending" if status in FAILURES else "client_error"

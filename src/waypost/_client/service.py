@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from time import time
+from time import monotonic_ns, time
 from types import TracebackType
 from typing import Final, Self
 from weakref import WeakSet
@@ -35,7 +35,7 @@ from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
 from waypost._protocol.preference import called
 from waypost._protocol.queries import select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
-from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult
+from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
 from waypost._protocol.traffic import PATIENCE_S, bucket_of
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
@@ -314,6 +314,16 @@ class LiveService:
         if self.traffic is not None:
             self.traffic.unanswered.discard(started)
 
+    def open_stream(self, started: "StartedCall", latency_ns: int | None) -> None:
+        """Record that a call has succeeded so far, and may stay open for a long time."""
+        traffic, instance = self.traffic, started.instance
+        if traffic is not None and SITE_KEY not in instance.meta:
+            bucket = bucket_for("", latency_ns)
+            key = self.name, instance.id, instance.version, started.is_pinned, "", bucket
+            traffic.tally.open_stream(started, key, monotonic_ns())
+            if not traffic.is_scheduled:
+                traffic.schedule()
+
     def count(
         self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
     ) -> None:
@@ -335,7 +345,10 @@ class LiveService:
                 tally.calls[name, "answered"] += 1
         if SITE_KEY not in instance.meta:
             key = name, instance.id, instance.version, started.is_pinned, status, bucket
-            tally.attempts[key] += 1
+            if started in tally.streams:
+                tally.end_stream(started, key, monotonic_ns())
+            else:
+                tally.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
         if self._reported_run != traffic.run:

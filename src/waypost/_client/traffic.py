@@ -167,6 +167,9 @@ class TrafficReporter:
             self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
         self.is_scheduled = False
         self._count_overdue()
+        self.tally.count_open_streams(monotonic_ns())
+        if self.tally.uncounted:
+            self.schedule()
         source: TrafficSource = "python"
         if self._complete is not None:
             source = "provider"

@@ -2,7 +2,8 @@
 
 The set is closed, so a report cannot grow a node's memory with labels of its own.
 
-Sources: RFC 9110 (status codes), RFC 6585 (429), and gRPC's ``doc/statuscodes.md``.
+Sources: RFC 9110 (status codes), RFC 6585 (429), gRPC's ``doc/statuscodes.md``, and IANA's
+WebSocket Close Code Number Registry.
 """
 
 from typing import Final
@@ -34,6 +35,21 @@ STATUSES: Final = FAILURES | {
     "NOT_FOUND", "OUT_OF_RANGE", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED",
 }  # fmt: skip
 """All statuses. Those that are not failures are client errors."""
+_CLOSE_STATUSES: Final = {
+    **dict.fromkeys((1000, 1001, 1005, 1012), ""),  # normal, going away, no code, restart
+    1006: RESET,
+    1011: EXCEPTION,
+    1013: "503",
+    1014: "502",
+}
+
+
+def status_of_close(code: int) -> str:
+    """Return the status for the code with which an instance closes a WebSocket.
+
+    The remaining standard codes blame the client, and an application's own codes may do so too.
+    """
+    return _CLOSE_STATUSES.get(code, "400")
 
 
 def status_of_http(code: int) -> str:

@@ -2,14 +2,21 @@
 
 Counting takes no lock, because it also runs in finalizers. CPython does not switch threads within
 ``attempts[key] += 1``, so no attempt is lost when another thread replaces the dictionary.
+
+A stream counts when it ends, or as a success once it has been open for ``SERVED_S``. If it then
+breaks before ``STREAM_S``, its error replaces a success. A report cannot take back an earlier one,
+so the tally omits one of the instance's next successes instead.
 """
 
 from collections import defaultdict
+from collections.abc import Hashable
 from typing import Final, Literal
 
 from waypost._protocol.statuses import FAILURES
 from waypost._protocol.traffic import (
     ROWS_PER_REPORT_MAX,
+    SERVED_S,
+    STREAM_S,
     CallCounts,
     Counts,
     InstanceCounts,
@@ -25,10 +32,14 @@ UNTIMED: Final = -2
 """The value that replaces the latency bucket of an attempt that has no meaningful duration."""
 OVERDUE: Final = -3
 """The value that replaces the latency bucket of an open attempt that is overdue."""
+RETRACTED: Final = -4
+"""The value that replaces the latency bucket of a success that has turned out to be an error."""
+_RETRACTED_REPORTS: Final = 12
+"""The number of reports in which a retraction can find a success, which take about a minute."""
 
 CallResult = Literal["answered", "failed", "no_instance"]
 _Row = tuple[ServiceName, InstanceId, str, bool]
-_Key = tuple[ServiceName, InstanceId, str, bool, str, int]
+AttemptKey = tuple[ServiceName, InstanceId, str, bool, str, int]
 
 
 def bucket_for(status: str, latency_ns: int | None) -> int:
@@ -38,15 +49,52 @@ def bucket_for(status: str, latency_ns: int | None) -> int:
     return UNTIMED if latency_ns is None else bucket_of(latency_ns)
 
 
+def is_early(age_ns: float) -> bool:
+    """Return True if a stream that breaks at this age has failed."""
+    return age_ns < STREAM_S * 1e9
+
+
 class Tally:
     """The attempts and calls since the last report."""
 
-    __slots__ = ("attempts", "calls")
+    __slots__ = ("_retracted", "attempts", "calls", "streams", "uncounted")
 
     def __init__(self) -> None:
-        self.attempts = defaultdict[_Key, int](int)
+        self.attempts = defaultdict[AttemptKey, int](int)
         """The attempts by service, instance, version, pinning, status and latency bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
+        self.streams: dict[Hashable, int] = {}
+        """The time at which each open stream began, in nanoseconds."""
+        self.uncounted: dict[Hashable, AttemptKey] = {}
+        """The open streams that have not been counted, and the success that each would count as."""
+        self._retracted: dict[_Row, tuple[int, int]] = {}
+        """The successes that are still to be omitted, and the number of reports left for that."""
+
+    def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
+        """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
+        self.streams[stream] = now_ns
+        self.uncounted[stream] = success
+
+    def count_open_streams(self, now_ns: int) -> None:
+        """Count the streams that have been open for ``SERVED_S`` as successes."""
+        for stream in self.uncounted.copy():
+            is_served = now_ns - self.streams.get(stream, now_ns) >= SERVED_S * 1e9
+            # ``pop`` is atomic, so either this thread or the one that ends the stream counts it.
+            if is_served and (success := self.uncounted.pop(stream, None)):
+                self.attempts[success] += 1
+
+    def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int) -> None:
+        """Count the end of an open stream, for which ``key`` has the status and the bucket."""
+        age_ns = now_ns - self.streams.pop(stream)
+        if (success := self.uncounted.pop(stream, None)) is not None:
+            self.attempts[key if is_early(age_ns) else success] += 1
+        elif key[-1] == FAILED and is_early(age_ns):
+            self.revise(key[:4], key[4])
+
+    def revise(self, row: _Row, failure: str, count: int = 1) -> None:
+        """Count failures in place of successes that have already been counted."""
+        self.attempts[*row, failure, FAILED] += count
+        self.attempts[*row, "", RETRACTED] += count
 
     def add(
         self,
@@ -78,10 +126,10 @@ class Tally:
         return reports
 
     def _take_rows(self) -> dict[_Row, Counts]:
-        empty = defaultdict[_Key, int](int)
+        empty = defaultdict[AttemptKey, int](int)
         attempts, self.attempts = self.attempts, empty
         rows = defaultdict[_Row, Counts](Counts)
-        for key, count in list(attempts.items()):
+        for key, count in self._without_retracted(attempts.copy()).items():
             counts, (status, bucket) = rows[key[:4]], key[4:]
             if bucket == OVERDUE:
                 counts.overdue += count
@@ -96,6 +144,20 @@ class Tally:
             if bucket != UNTIMED:
                 counts.latency[bucket] = counts.latency.get(bucket, 0) + count
         return rows
+
+    def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
+        owed = self._retracted
+        for key in [key for key in attempts if key[-1] == RETRACTED]:
+            owed[key[:4]] = owed.get(key[:4], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
+        for key in list(attempts) if owed else ():
+            if key[:4] in owed and not key[4] and key[5] not in (FAILED, OVERDUE):
+                count, reports = owed[key[:4]]
+                left = attempts.pop(key) - count
+                owed[key[:4]] = max(0, -left), reports
+                if left > 0:
+                    attempts[key] = left
+        self._retracted = {row: (n, left - 1) for row, (n, left) in owed.items() if n and left}
+        return attempts
 
     def _take_calls(self) -> dict[ServiceName, CallCounts]:
         empty = defaultdict[tuple[ServiceName, CallResult], int](int)

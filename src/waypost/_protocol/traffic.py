@@ -40,7 +40,12 @@ The value is just below one second, the shortest common timeout. A caller that s
 probably lost interest.
 """
 STREAM_S: Final = 60.0
-"""The age from which a broken stream is not a failed call. Every deployment ends such streams."""
+"""The age from which a broken stream is no error. Every deployment ends such streams."""
+SERVED_S: Final = 10.0
+"""The age at which an open stream counts as a success.
+
+A rollout needs evidence well before ``STREAM_S``, and most streams that break do so sooner.
+"""
 CONSUMER_CHARS_MAX: Final = 128
 """The length at which a consumer's own name is cut, so that it cannot fill a node's memory."""
 ROWS_PER_REPORT_MAX: Final = 200

@@ -37,6 +37,7 @@ from waypost.integrations._outbound.balancer import (
 )
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, bytes_of
 from waypost.integrations._outbound.open_body import OpenBody
+from waypost.integrations._outbound.open_websocket import follow_aiohttp, is_websocket
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.tls import with_scheme
 
@@ -243,6 +244,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     def follow(self, response: ClientResponse, body: OpenBody) -> None:
         assert response.connection is not None
+        if is_websocket(response.status, response.headers):
+            follow_aiohttp(response.connection, body)
+            return
         # After status 101, the connection carries another protocol, whose lifetime is no latency.
         end = body.close if response.status == 101 else partial(_end, response.content, body)
         response.connection.add_callback(end)

@@ -46,7 +46,7 @@ async def chunks(path: str) -> AsyncIterator[bytes]:
 def asgi() -> Any:
     from starlette.applications import Starlette
     from starlette.responses import Response, StreamingResponse
-    from starlette.routing import Route
+    from starlette.routing import Route, WebSocketRoute
 
     async def respond(request: Any) -> Response:
         status = status_of(path := request.url.path)
@@ -57,7 +57,12 @@ def asgi() -> Any:
         await asyncio.sleep(random.lognormvariate(0, 0.3) * (0.1 if VERSION == "slow" else 0.02))
         return Response(b"a", 500 if VERSION == "failing" and random.random() < 0.2 else 200)
 
-    app = Starlette(routes=[Route("/work", work), Route("/{path}", respond)])
+    async def converse(socket: Any) -> None:
+        await socket.accept()
+        await socket.close(int(await socket.receive_text()))
+
+    routes = [Route("/work", work), WebSocketRoute("/ws/", converse), Route("/{path}", respond)]
+    app = Starlette(routes=routes)
     return waypost.asgi.registered(app, "orders", version=VERSION)
 
 
@@ -109,7 +114,11 @@ def run_sanic(port: int) -> None:
             await response.send(chunk)
         return None
 
+    async def converse(_: Any, socket: Any) -> None:
+        await socket.close(int(await socket.recv()))
+
     app: Any = sanic.Sanic("orders")
+    app.add_websocket_route(converse, "/ws/")
     app.add_route(respond, "/<path>")
     waypost.asgi.registered(app, "orders", version=VERSION)
     app.run("127.0.0.1", port, single_process=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from websockets.asyncio.client import connect
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
@@ -85,6 +86,19 @@ async def test_server_reports_every_outcome(server: str, tmp_path: Path) -> None
 
         await give_up_on("/slow")
         assert (await reports.take()).statuses == {"canceled": 1}
+
+
+@pytest.mark.parametrize("server", ["uvicorn", "hypercorn", "sanic"])
+async def test_server_reports_how_a_websocket_ends(server: str, tmp_path: Path) -> None:
+    async with served(server, tmp_path) as (reports, _, client):
+        for ending, errors in (("1000", 0), ("1012", 0), ("1011", 1), ("raise", 1), ("", 0)):
+            async with connect(f"ws://127.0.0.1:{client.base_url.port}/ws/") as socket:
+                if ending:
+                    await socket.send(ending)
+                    await socket.wait_closed()
+
+            counts = await reports.take()
+            assert (counts.requests, counts.errors) == (1, errors), ending
 
 
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn"])

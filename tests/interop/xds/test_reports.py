@@ -13,6 +13,8 @@ from typing import Any
 
 import grpc
 import pytest
+from websockets.sync.client import connect
+from websockets.sync.server import serve
 
 import waypost
 from benchmarks.checks import cpu_s
@@ -168,6 +170,31 @@ def test_envoy_reports_why_calls_fail(cluster: SecuredCluster) -> None:
         return seen.keys() >= {"connect", "canceled", "overdue", "no_instance"}
 
     poll_until(has_all, lambda: seen)
+
+
+def test_envoy_reports_a_dropped_websocket_but_no_normal_close(cluster: SecuredCluster) -> None:
+    """Envoy 1.40 logs ``upstream_connection_termination`` for both."""
+
+    def handle(websocket: Any) -> None:
+        if websocket.recv() == "drop":
+            websocket.socket.shutdown(socket.SHUT_RDWR)
+
+    envoy, pool = start_envoy(cluster), cluster.enter_context(ThreadPoolExecutor(1))
+    server = cluster.enter_context(serve(handle, "127.0.0.1", 0))
+    pool.submit(server.serve_forever)
+    cluster.register("orders", "a", server.socket.getsockname()[1])
+    poll_until(lambda: "426" in "".join(envoy.call(1)), envoy.log)
+    for ending in ["close"] * 5 + ["drop"] * 2:
+        with connect(f"ws://{envoy.address}/") as websocket:
+            websocket.send(ending)
+            websocket.recv_events_thread.join()
+
+    def resets() -> int:
+        count: int = (traffic_of(cluster)["current"] or {}).get("statuses", {}).get("reset", 0)
+        assert count <= 2
+        return count
+
+    poll_until(lambda: resets() == 2, lambda: traffic_of(cluster)["current"])
 
 
 def test_every_client_reports_again_after_each_node_has_restarted(cluster: SecuredCluster) -> None:

@@ -74,7 +74,7 @@ def ports_of_keys(consumer: Consumer) -> list[int]:
     return [consumer.pool.pick(key).instance.port for key in KEYS]
 
 
-@pytest.mark.parametrize("service", ["orders", "订单", "a" * 200])
+@pytest.mark.parametrize("service", ["orders", "订单", "a" * 200], ids=["plain", "zh", "long"])
 def test_keys_follow_the_address_of_an_instance_with_a_default_id(service: str) -> None:
     old, new = ([started_at(port, service=service) for port in range(1, 5)] for _ in range(2))
     before, overlapping, after = Consumer(old), Consumer([*old, *new[:2]]), Consumer(new)

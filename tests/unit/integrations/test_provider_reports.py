@@ -119,6 +119,8 @@ def one_request(status: str) -> Counts:
         ("websocket", ["leaves"], "canceled"),
         ("websocket", [ACCEPT, ValueError], "exception"),
         ("websocket", [ACCEPT, CLOSE | {"code": 1011}], "exception"),
+        ("websocket", [ACCEPT, CLOSE | {"code": 1012}], ""),
+        ("websocket", [ACCEPT, CLOSE | {"code": 1013}], "503"),
     ],
 )
 async def test_asgi_request_is_counted_once(

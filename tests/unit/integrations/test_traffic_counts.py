@@ -141,7 +141,7 @@ async def test_canceled_call_has_failed_only_after_a_long_wait(
 async def test_broken_body_fails_the_call_unless_it_is_an_old_stream(
     stream_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_body, "STREAM_S", stream_s)
+    monkeypatch.setattr("waypost._protocol.tally.STREAM_S", stream_s)
     async with replicas("breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
@@ -149,6 +149,7 @@ async def test_broken_body_fails_the_call_unless_it_is_an_old_stream(
                 async with client.stream("POST", "http://orders/") as response:
                     await response.aread()
         assert counter.answered_and_failed == (0, failed)
+        await counter.expect(timed=1 - failed, failed=failed)
 
 
 async def test_stream_counts_at_its_end_with_time_to_headers(

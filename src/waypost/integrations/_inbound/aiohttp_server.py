@@ -21,6 +21,7 @@ from waypost.integrations._inbound.target_check import (
     rejected_target,
     rejection_response,
 )
+from waypost.integrations._inbound.websocket_close import measure_close
 
 
 def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
@@ -60,6 +61,10 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
         if (measured := running.get(id(request.writer))) is not None:
             _note_response(measured, request, response.status)
             measured.note_chunk()
+            if isinstance(socket := response, web.WebSocketResponse):
+                measure_close(
+                    socket, measured, lambda: _is_connected(request) and not socket.closed
+                )
 
     app.middlewares.insert(0, middleware)
     app.on_response_prepare.append(prepared)

@@ -20,7 +20,7 @@ from typing import Final, Literal
 
 from waypost._client.traffic import TrafficReporter
 from waypost._protocol.statuses import CANCELED, FAILURES
-from waypost._protocol.tally import OVERDUE, bucket_for
+from waypost._protocol.tally import OVERDUE, AttemptKey, bucket_for
 from waypost._protocol.traffic import bucket_of
 from waypost.integrations._inbound.request_kinds import RequestKind
 from waypost.model import LoadReport
@@ -76,8 +76,11 @@ class LoadMeter:
     def count(self, kind: RequestKind, status: str, bucket: int, count: int = 1) -> None:
         """Add requests to the next traffic report."""
         if (traffic := self.traffic) is not None:
-            key = self.service, self.instance_id, self.version, kind == "pinned", status, bucket
-            traffic.tally.attempts[key] += count
+            traffic.tally.attempts[self.key(kind, status, bucket)] += count
+
+    def key(self, kind: RequestKind, status: str, bucket: int) -> AttemptKey:
+        """Return the key under which the tally counts a request."""
+        return self.service, self.instance_id, self.version, kind == "pinned", status, bucket
 
     def take(self) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""
@@ -111,6 +114,7 @@ class MeasuredRequest:
         "_latency_ns",
         "_meter",
         "_status",
+        "_stream_key",
         "_traffic",
         "began_ns",
         "has_response",
@@ -123,6 +127,7 @@ class MeasuredRequest:
         self._kind: RequestKind = kind
         self._status = CANCELED
         self._latency_ns: int | None = None
+        self._stream_key: AttemptKey | None = None
         self.has_response = False
         self.began_ns = now_ns = monotonic_ns()
         self._traffic = traffic = None if kind == "probe" else meter.traffic
@@ -146,6 +151,8 @@ class MeasuredRequest:
                 self._traffic.unanswered.discard(self)
             if is_timed:
                 self._latency_ns = elapsed_ns
+            if self.phase == "unweighed":
+                self._open_stream()
         return elapsed_ns
 
     def note_chunk(self) -> None:
@@ -154,6 +161,15 @@ class MeasuredRequest:
             self.phase = "streaming"
             self._meter.streams += 1
             self._stop_clock(self._status)
+            self._open_stream()
+
+    def _open_stream(self) -> None:
+        if self._traffic is not None and not self._status:
+            self._stream_key = key = self._key("")
+            self._traffic.tally.open_stream(self, key, monotonic_ns())
+
+    def _key(self, status: str) -> AttemptKey:
+        return self._meter.key(self._kind, status, bucket_for(status, self._latency_ns))
 
     def _stop_clock(self, status: str) -> None:
         meter, now_ns = self._meter, monotonic_ns()
@@ -165,7 +181,7 @@ class MeasuredRequest:
             meter.failed += 1
 
     def end(self, failure: str = "") -> None:
-        """End the request with its response's status, or with one of ``FAILURES``.
+        """End the request with its response's status, or with one of ``STATUSES``.
 
         Without either, the caller has given up. Only the first call has an effect.
         """
@@ -179,6 +195,10 @@ class MeasuredRequest:
         elif phase == "ended":
             return
         if self._traffic is None:
+            return
+        if self._stream_key is not None:
+            key = self._key(status) if status else self._stream_key
+            self._traffic.tally.end_stream(self, key, monotonic_ns())
             return
         latency_ns = self._latency_ns
         if not status and self._kind == "call" and latency_ns is not None:

@@ -16,7 +16,7 @@ from typing import Any, cast
 from waypost._client.host_names import is_ip_address
 from waypost._protocol import health_checks
 from waypost._protocol.routing import PIN_HEADER
-from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_http
+from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
 from waypost.integrations._inbound.load_meter import NOTICEABLE_NS, LoadMeter, MeasuredRequest
@@ -51,8 +51,6 @@ _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
-_INTERNAL_ERROR = 1011
-"""The code with which a server closes a WebSocket after a failure (RFC 6455)."""
 
 
 def is_callable_with(app: Any, *arguments: str) -> bool:
@@ -373,7 +371,7 @@ class MeasuredAsgi(_MeasuredApp):
             elif message["type"] == "websocket.close":
                 if not request.has_response:
                     request.respond("403")
-                request.end(EXCEPTION if message.get("code") == _INTERNAL_ERROR else "")
+                request.end(status_of_close(message.get("code") or 1000))
             try:
                 await send(message)
             except OSError:  # The client has disconnected.

@@ -17,6 +17,7 @@ from waypost.integrations._inbound.target_check import (
     rejected_target,
     rejection_response,
 )
+from waypost.integrations._inbound.websocket_close import measure_close
 
 _ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
@@ -34,6 +35,8 @@ def add_listeners(app: Any, server: AsyncServer) -> None:
     """Add listeners and middleware to a Sanic application, in a form that can be pickled."""
     app.on_response(partial(_responding, server))
     app.on_request(partial(_respond_to_probe, server), priority=_FIRST)
+    app.add_signal(partial(_websocket_opened, server), "websocket.handler.before")
+    app.add_signal(partial(_websocket_failed, server), "websocket.handler.exception")
     if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
         app.add_route(_reject_probe, PROBE_PATH, name=_ROUTE_NAME)
     app.register_listener(partial(_starting, server), "before_server_start", priority=_FIRST)
@@ -61,6 +64,18 @@ def _responding(server: AsyncServer, request: Any, response: Any) -> None:
         measured.respond(status_of_http(response.status))
         if not response.body:
             measured.note_chunk()  # The handler may stream the body.
+
+
+def _websocket_opened(server: AsyncServer, request: Any, websocket: Any) -> None:
+    if (measured := _running.get((server, id(request)))) is not None:
+        measure_close(websocket, measured, lambda: websocket.ws_proto.state.name == "OPEN")
+
+
+def _websocket_failed(server: AsyncServer, request: Any, websocket: Any, **_: Any) -> None:
+    # Sanic closes the WebSocket normally after an exception, so no consumer sees the failure.
+    measured = _running.get((server, id(request)))
+    if measured is not None and websocket.ws_proto.state.name == "OPEN":
+        measured.end(EXCEPTION)
 
 
 def _respond_to_probe(server: AsyncServer, request: Any) -> HTTPResponse | None:

@@ -36,6 +36,12 @@ from waypost.integrations._outbound.httpx_connections import (
 from waypost.integrations._outbound.httpx_internals import proxy_transport
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
+from waypost.integrations._outbound.open_websocket import (
+    AsyncNetworkStream,
+    OpenWebSocket,
+    SyncNetworkStream,
+    is_websocket,
+)
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.integrations._outbound.tls import with_scheme
@@ -298,6 +304,10 @@ class _HttpxCall(BalancedCall[Any]):
 
     def follow(self, response: Any, body: OpenBody) -> None:
         response.stream = self.transport.library.body_class(response.stream, body)
+        extensions = response.extensions
+        if is_websocket(response.status_code, response.headers) and "network_stream" in extensions:
+            kind = AsyncNetworkStream if isinstance(self, AsyncCall) else SyncNetworkStream
+            extensions["network_stream"] = kind(extensions["network_stream"], OpenWebSocket(body))
 
     def no_instance(self, why: str) -> Exception:
         error: Exception = self.library.ConnectError(why, request=self.request)

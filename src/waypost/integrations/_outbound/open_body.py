@@ -13,9 +13,10 @@ from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
 from waypost._balance import Outcome
+from waypost._balance.outcome import outcome_of_error
 from waypost._client.service import StartedCall, status_of_error
 from waypost._protocol.statuses import RESET
-from waypost._protocol.traffic import STREAM_S
+from waypost._protocol.tally import is_early
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 
@@ -47,6 +48,8 @@ class OpenBody:
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
         self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
+        if outcome == "success":
+            started.service.open_stream(started, self._headers_ns)
 
     def read(self, read: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
         """Call a function that waits for the next part of the body, and return its result."""
@@ -118,6 +121,15 @@ class OpenBody:
         status = status_of_error(error, otherwise=RESET)
         self._end("failed_after_sending" if is_broken else None, status, None)
 
+    def end_with(self, status: str) -> None:
+        """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong."""
+        if not status:
+            self.close()
+            return
+        if self._open and self._report is not None:
+            self._report.error = status
+        self._end(outcome_of_error(status), status, self._waited_ns)
+
     def _end(self, outcome: Outcome | None, status: str, waited_ns: int | None) -> None:
         try:
             started = self._open.pop()
@@ -129,8 +141,8 @@ class OpenBody:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
             started.service.count(started, outcome, latency_ns, status)
-            is_broken = outcome == "failed_after_sending" and not started.is_pinned
-            if is_broken and monotonic_ns() - started.began_ns < STREAM_S * 1e9:
+            is_broken = outcome in ("failed_after_sending", "overloaded") and not started.is_pinned
+            if is_broken and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()
             if outcome is None:
                 waited_ns = latency_ns

@@ -17,7 +17,7 @@ from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
 from waypost._protocol.statuses import CONNECT
-from waypost._protocol.traffic import STREAM_S
+from waypost._protocol.tally import is_early
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
@@ -324,7 +324,10 @@ class GrpcCall(BalancedCall[Any]):
         """Start a stream or a future on the instance that ``candidates`` chose."""
         assert self._opened is not None
         start = getattr(self.method.at(self.route, self._opened.endpoint), method)
-        return start(self.request, timeout=self.left_s, **self.options)
+        call = start(self.request, timeout=self.left_s, **self.options)
+        if not self.is_timed:
+            self._opened.service.open_stream(self._opened, None)
+        return call
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
@@ -341,6 +344,6 @@ class GrpcCall(BalancedCall[Any]):
             outcome = self._outcome_of_status(code, details, trailers)
             status = "" if outcome == "success" else code.name
             self.end(started, outcome, status, "" if outcome in FINAL_OUTCOMES else code.name)
-            is_old_stream = not self.is_timed and monotonic() - self._began_s >= STREAM_S
+            is_old_stream = not self.is_timed and not is_early((monotonic() - self._began_s) * 1e9)
             self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
         self.finish()

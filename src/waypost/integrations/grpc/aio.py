@@ -28,6 +28,9 @@ from waypost.integrations.grpc._sub_channels import (
 
 __all__ = ["LoadInterceptor", "ServeOptions", "channel", "serve"]
 
+_LOCAL_CANCELLATIONS = ("Locally cancelled by application!", "Cancelled upon garbage collection!")
+"""The details that tell a caller's own cancellation from a server's, which has the same code."""
+
 
 def channel(
     name: str,
@@ -120,9 +123,9 @@ async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
             if await _connects(channel, call.left_s):
                 break
         opened.set_result(real := call.open())
-        code = await real.code()
-        if code is not grpc.StatusCode.CANCELLED:
-            status = code, await real.details(), await real.trailing_metadata()
+        code, details = await real.code(), await real.details()
+        if code is not grpc.StatusCode.CANCELLED or details not in _LOCAL_CANCELLATIONS:
+            status = code, details, await real.trailing_metadata()
     finally:
         if real is not None:
             real.cancel()

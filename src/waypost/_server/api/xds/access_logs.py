@@ -7,11 +7,15 @@ manager's ``access_log`` has an entry for each call.
 An attempt's entry does not say why Envoy stopped waiting. The attempt counts as canceled, unless
 the entry of a call to the same instance reports a timeout.
 
+Envoy does not read WebSocket frames, and logs the same flag for a normal close and for a dropped
+connection. A drop is certain only if the instance has sent nothing, not even a close frame.
+
 See Envoy's ``als.proto`` and ``accesslog.proto``.
 """
 
 from collections import Counter
 from collections.abc import Generator, Iterator
+from time import monotonic
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -26,7 +30,7 @@ from waypost._protocol.statuses import (
     UNKNOWN,
     status_of_http,
 )
-from waypost._protocol.tally import FAILED, OVERDUE, bucket_for
+from waypost._protocol.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
 from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.api.xds.messages import client_of, parse
 from waypost._server.api.xds.names import ROUTE_PREFIX, service_of, version_of
@@ -67,6 +71,9 @@ _HEADERS_MAX: Final = 16
 """How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 OVERDUE_MAX: Final = 256
 """The number of overdue attempts that a stream remembers. Further ones count in every period."""
+STREAMS_MAX: Final = 2_048
+"""The number of open streams that are remembered, in 200 KB. Further ones count when they end."""
+_UPGRADED: Final = 101
 _LOOKUP_COST: Final = 4
 """The number of entries that take as long to read as finding the instance at an address."""
 _BUFFERED_MS: Final = 2_000
@@ -88,6 +95,8 @@ class AccessLogs(ReportReader):
         """The attempts that Envoy did not wait for, with their status and bucket."""
         self._timeouts = Counter[_Target]()
         self._overdue: dict[int, None] = {}
+        self._served: dict[int, float] = {}
+        """The open streams that have been counted, ordered by the time of their latest entry."""
 
     @property
     def size(self) -> int:
@@ -113,7 +122,9 @@ class AccessLogs(ReportReader):
             elif target is not None and target[1]:
                 if kind == _UPSTREAM_END:
                     self._count_attempt(target, common, entry.response)
-                elif kind == _UPSTREAM_PERIODIC and not entry.response.response_code.value:
+                elif kind == _UPSTREAM_PERIODIC and entry.response.response_code.value:
+                    self._count_open_stream(target, common, entry.response)
+                elif kind == _UPSTREAM_PERIODIC:
                     self._count_overdue(target, hash(common.start_time))
             if (cost := cost + 1) >= STEP_COST:
                 yield cost
@@ -135,15 +146,34 @@ class AccessLogs(ReportReader):
         cause = _cause_of(common)
         if cause in (_NO_INSTANCE, _REFUSED):
             return
+        if cause and (response.response_code.value == _UPGRADED or _is_old(common, response)):
+            cause = ""
         status = cause or _status_of(response)
-        # As in the Python client, the latency ends with the headers.
-        latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
-        bucket = bucket_for(status, latency_ns if latency_ns > 0 else None)
+        bucket = _bucket_of(status, common)
         is_open_ended = bucket != FAILED and not common.HasField("time_to_last_upstream_rx_byte")
-        if status == CANCELED or is_open_ended:
+        if self._served and self._served.pop(hash((target, common.start_time)), 0.0):
+            if _is_old(common, response):
+                return
+            if bucket == FAILED:
+                self.tally.revise(target, status)
+            elif is_open_ended:
+                self._abandoned[target, status, RETRACTED] += 1
+        elif status == CANCELED or is_open_ended:
             self._abandoned[target, status, bucket] += 1
         else:
             self.tally.attempts[*target, status, bucket] += 1
+
+    def _count_open_stream(self, target: _Target, common: Any, response: Any) -> None:
+        if _status_of(response):
+            return
+        served, attempt, now_s = self._served, hash((target, common.start_time)), monotonic()
+        if served.pop(attempt, None) is None:
+            if len(served) >= STREAMS_MAX:
+                if now_s - served[oldest := next(iter(served))] < STREAM_S:
+                    return
+                del served[oldest]  # The entry for its end was lost or skipped.
+            self.tally.attempts[*target, "", _bucket_of("", common)] += 1
+        served[attempt] = now_s
 
     def _count_overdue(self, target: _Target, attempt: int) -> None:
         if attempt not in self._overdue:
@@ -162,7 +192,15 @@ class AccessLogs(ReportReader):
                 calls[service, "no_instance"] += 1
             return
         service, _, _, is_pinned = target
-        if cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
+        is_websocket = response.response_code.value == _UPGRADED
+        if cause and _is_old(common, response):
+            cause = ""
+        elif cause == RESET and is_websocket:
+            if response.response_body_bytes:
+                cause = ""
+            elif target[1]:
+                self.tally.revise(target, RESET)
+        elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
             self._timeouts[target] += 1
         if is_pinned:
             return
@@ -172,9 +210,7 @@ class AccessLogs(ReportReader):
         elif status == CANCELED:
             if _nanoseconds(common.duration) >= PATIENCE_S * 1e9:
                 calls[service, "failed"] += 1
-        elif status in FAILURES or (
-            cause not in ("", CANCELED) and _nanoseconds(common.duration) < STREAM_S * 1e9
-        ):
+        elif status in FAILURES or cause not in ("", CANCELED):
             calls[service, "failed"] += 1
         else:
             calls[service, "answered"] += 1
@@ -188,7 +224,10 @@ class AccessLogs(ReportReader):
             if timed_out := min(count, timeouts[target]):
                 timeouts[target] -= timed_out
                 attempts[*target, TIMEOUT, FAILED] += timed_out
-            if count > timed_out:
+            if bucket == RETRACTED:  # These streams have already counted as successes.
+                if timed_out:
+                    attempts[*target, "", RETRACTED] += timed_out
+            elif count > timed_out:
                 attempts[*target, status, bucket] += count - timed_out
         self._abandoned.clear()
         timeouts.clear()
@@ -216,6 +255,17 @@ def _cause_of(common: Any) -> str:
         return ""
     flags = common.response_flags
     return next((cause for flag, cause in _CAUSES.items() if getattr(flags, flag)), "")
+
+
+def _is_old(common: Any, response: Any) -> bool:
+    """Return True if a response had begun successfully, and has lasted too long to fail."""
+    return 0 < response.response_code.value < 400 and not is_early(_nanoseconds(common.duration))
+
+
+def _bucket_of(status: str, common: Any) -> int:
+    # As in the Python client, the latency ends with the headers.
+    latency_ns = _nanoseconds(common.time_to_first_upstream_rx_byte)
+    return bucket_for(status, latency_ns if latency_ns > 0 else None)
 
 
 def _status_of(response: Any) -> str:

@@ -94,6 +94,7 @@ FIELDS: Final = {
     },
     "HTTPResponseProperties": {
         1: "UInt32Value response_code",
+        3: "uint64 response_body_bytes",
         4: "repeated Header response_headers",
         5: "repeated Header response_trailers",
         6: "bytes response_code_details",

@@ -174,11 +174,46 @@ async def test_timeout_of_a_call_explains_its_attempt(node: Node, code: int) -> 
 async def test_attempt_without_a_response_is_overdue_once(node: Node) -> None:
     hanging = entry(OPEN_ATTEMPT, 0, start_time={"seconds": 1})
     another = entry(OPEN_ATTEMPT, 0, start_time={"seconds": 2})
-    streaming = entry(OPEN_ATTEMPT, 200, start_time={"seconds": 3})
 
-    report = await node.log(hanging, another, streaming, hanging)
+    report = await node.log(hanging, another, hanging)
 
     assert report.services == {"orders": [InstanceCounts("old", "1", Counts(overdue=2))]}
+
+
+@pytest.mark.parametrize("periods", [0, 2])
+async def test_stream_counts_once_and_fails_only_if_it_breaks_early(
+    node: Node, periods: int
+) -> None:
+    lost, stalled = "upstream_connection_termination", "stream_idle_timeout"
+    for code, flag, ms, size, status in (
+        (200, "", 15_000, 9, ""),
+        (200, lost, 15_000, 9, "reset"),
+        (200, lost, 60_000, 9, ""),
+        (200, stalled, 15_000, 9, "timeout"),
+        (200, stalled, 300_000, 9, ""),
+        (101, lost, 15_000, 4, ""),  # Envoy 1.40 logs this after a normal close of a WebSocket.
+        (101, lost, 15_000, 0, "reset"),
+    ):
+        report = await node.log(
+            *[entry(OPEN_ATTEMPT, code)] * periods,
+            entry(ATTEMPT, code, lost * (flag == lost), ms=ms, is_complete=False),
+            entry(CALL, code, flag, ms=ms, response={"response_body_bytes": size}),
+        )
+
+        ((row,),) = report.services.values()
+        assert (row.counts.requests, list(row.counts.statuses)) == (1, [status] * bool(status))
+        assert report.calls["orders"].failed == bool(status)
+
+
+async def test_open_streams_count_as_far_as_they_can_be_remembered(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("waypost._server.api.xds.access_logs.STREAMS_MAX", 2)
+    streams = [entry(OPEN_ATTEMPT, start_time={"seconds": n}) for n in (1, 2, 3)]
+
+    report = await node.log(*streams * 2)
+
+    assert report.services["orders"][0].counts == Counts(2, latency={bucket_of(10**7): 2})
 
 
 async def test_attempts_that_reached_no_known_instance_are_ignored(node: Node) -> None:
